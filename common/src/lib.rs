@@ -48,7 +48,7 @@ pub use policy::cloud::{CloudName, Money, Prices, ServerAddress};
 pub use policy::effort::Effort;
 pub use policy::fallback::{Fallback, Fallbacks};
 pub use policy::family_sampling::{FamilySampling, FamilyTraits};
-pub use policy::knobs::{BASE_BATCH_SLOTS, ClassKnobs, EngineKnobs, KnobSet};
+pub use policy::knobs::{ClassKnobs, EngineKnobs, GUARANTEED_BATCH_SLOTS, KnobSet};
 pub use policy::role::{MachineRole, Pools};
 pub use policy::sampling::Sampling;
 pub use policy::sampling_defaults::SamplingDefaults;

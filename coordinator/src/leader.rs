@@ -56,7 +56,7 @@ pub(crate) async fn run(
 #[derive(Default)]
 struct LeaderState {
     usage: Usage,
-    patience: PlanningDelay,
+    planning_delay: PlanningDelay,
     gates: GateWatch,
     ladder: Ladder,
 }
@@ -125,7 +125,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
     shed_work(replica, sessions, leading, now_s).await?;
     let seen = replica.known();
     let inventory = inventory(sessions);
-    if leading.patience.waits(&seen, &inventory, pomona_clocks::read().awake) {
+    if leading.planning_delay.waits(&seen, &inventory, pomona_clocks::read().awake) {
         return Ok(());
     }
     // Not before the wait: holders that have yet to reconnect would be passed over.

@@ -77,7 +77,7 @@ impl Site {
             retries: Retries {
                 initial_delay: Duration::from_millis(1),
                 max_delay: Duration::from_millis(1),
-                ..Retries::PATIENT
+                ..Retries::LONG
             },
             range_bytes: pull::RANGE_BYTES,
         };
@@ -206,7 +206,7 @@ fn repeatedly_interrupted_download_resumes() {
     site.hub.state().cut_after = Some(500);
     site.pull("").unwrap();
     let ranges = site.hub.take_downloads().iter().filter(|request| request.from.is_some()).count();
-    assert!(ranges > Retries::PATIENT.attempts as usize, "{ranges}");
+    assert!(ranges > Retries::LONG.attempts as usize, "{ranges}");
 }
 
 #[test]

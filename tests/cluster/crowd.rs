@@ -59,8 +59,8 @@ pub(crate) fn run(scale: Scale) -> Value {
         nodes.iter().map(Machine::log).all(has_both)
     });
     // On a slow machine a status takes long; what counts is that each client gets one while the others stay.
-    let patience = if scale == Scale::Short { SOON } else { stay };
-    figures["short_queues"] = measure(&nodes, clients, stay..patience);
+    let timeout = if scale == Scale::Short { SOON } else { stay };
+    figures["short_queues"] = measure(&nodes, clients, stay..timeout);
     keep("crowd", &figures);
     assert_eq!(figures["short_queues"]["queued"], 0, "{figures}");
     wait_until_idle(&coordinator);

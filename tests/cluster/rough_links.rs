@@ -53,7 +53,7 @@ pub(crate) fn run(scale: Scale) -> Value {
     }
     assert_eq!(lost(&coordinator), before, "{}", coordinator.log());
 
-    // More patience on a long line, and as much in both directions.
+    // A link with a long round trip gets a longer timeout, the same in both directions.
     let long = ["up", "down"].map(|direction| cut(&mut relay, &coordinator, direction));
     let missed = |cut: &Value| cut["missed_s"].as_f64().expect("seconds");
     assert!(cuts.iter().all(|cut| missed(cut) <= scale.time_limit(3.5)), "{cuts:?}");

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::fallback::ask;
 use crate::sleep::seen;
 
-/// From the first reading above what is comfortable to the last answer in the rack. Slower shedding would
+/// From the first reading above the power budget to the last answer in the rack. Slower shedding would
 /// begin after a minute.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(45);
 /// A gate waits for a minute of that.

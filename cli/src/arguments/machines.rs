@@ -100,8 +100,7 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Set the power budget of a machine, which keeps it comfortable to work at. Above the budget it sheds
-    /// batch work.
+    /// Set the power budget of a machine, which keeps it cool and quiet. Above the budget it sheds batch work.
     #[command(group = clap::ArgGroup::new("comfort").required(true))]
     Comfort {
         /// Its name or id, as `pomona nodes` shows it; this machine by default.

@@ -302,7 +302,7 @@ impl<'a> Delivery<'a> {
         *self.farewell.lock() = format!(
             "The job goes on. `pomona batch results {id}` writes its answers, `pomona batch cancel {id}` stops it."
         );
-        client.patience = LONG_OUTAGE;
+        client.retry_timeout = LONG_OUTAGE;
         let again = || format!("no answers are written; `pomona batch results {id}` tries again");
         let job = wait::until_ended(&client, job, self.progress).with_context(again)?;
         if !had_one_copy && let Some(warning) = job.copies_warning() {

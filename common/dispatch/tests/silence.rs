@@ -25,9 +25,9 @@ async fn silent_connected_node_is_busy_not_lost() {
     let asked = async {
         let session = client.dial(address, Purpose::Control).await.unwrap();
         let request = Request::canary("m".parse().unwrap());
-        let patience = Duration::from_millis(100);
-        let lost = ask(&session, node, request.clone(), patience).await.err();
-        let busy = request_from_node(&session, node, request, patience).await.err();
+        let timeout = Duration::from_millis(100);
+        let lost = ask(&session, node, request.clone(), timeout).await.err();
+        let busy = request_from_node(&session, node, request, timeout).await.err();
         session.close("done");
         (lost, busy)
     };

@@ -158,7 +158,7 @@ pub struct EngineReport {
 }
 
 impl EngineReport {
-    /// Paused batch sequences, for comfort or because the node sheds work.
+    /// Paused batch sequences, for the power budget or because the node sheds work.
     pub fn standing(&self) -> u32 {
         let gets_none = self.knobs.batch.max_slots == 0 || self.knobs.batch.is_paused();
         let batch = self.classes.get(&Class::Batch).filter(|_| gets_none);

@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 use crate::policy::class::Class;
 use crate::policy::shedding::{ShedLevel, Shedding};
 
-/// Batch slots that a machine offers whatever else it does. Further slots only use what is spare: memory that no
-/// conversation holds, steps without more urgent rows, and mains power.
-pub const BASE_BATCH_SLOTS: u32 = 10;
-/// Interactive slots by default before 0.7.0, when batch had [`BASE_BATCH_SLOTS`].
+/// Batch slots that a machine offers whatever else it does. Further, *overflow* slots use only idle capacity:
+/// memory that no conversation holds, steps without more urgent rows, and mains power.
+pub const GUARANTEED_BATCH_SLOTS: u32 = 10;
+/// Interactive slots by default before 0.7.0, when batch had [`GUARANTEED_BATCH_SLOTS`].
 const FORMER_INTERACTIVE_SLOTS: u32 = 16;
 
-/// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its base slots; a prefill chunk that takes a step about as
-/// long as one of decoding; one turn in ten.
+/// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its guaranteed slots; a prefill chunk that takes a step
+/// about as long as one of decoding; one turn in ten.
 const TIGHT_SLOTS_DIVISOR: u32 = 4;
 const TIGHT_PREFILL_CHUNK: u32 = 32;
 const TIGHT_STEP_SHARE: u32 = 10;
@@ -31,7 +31,7 @@ pub struct ClassKnobs {
     /// same class wait for their next token.
     pub prefill_chunk: u32,
     /// While a more urgent class runs too: turns of this class per turn of that one, in percent. A turn is a step, a
-    /// slice of a step, or riding along in the other's step. 0 [pauses](Self::is_paused) the class; only shedding sets
+    /// slice of a step, or piggybacking on the other's step. 0 [pauses](Self::is_paused) the class; only shedding sets
     /// it, no configuration.
     pub step_share: u32,
 }
@@ -157,7 +157,8 @@ impl KnobSet {
         {
             meant.interactive.max_slots = self.interactive.max_slots;
         }
-        if older.batch.max_slots == BASE_BATCH_SLOTS && self.batch.max_slots == defaults.batch.max_slots {
+        if older.batch.max_slots == GUARANTEED_BATCH_SLOTS && self.batch.max_slots == defaults.batch.max_slots
+        {
             meant.batch.max_slots = self.batch.max_slots;
         }
         meant == *self
@@ -258,12 +259,12 @@ impl EngineKnobs {
         (open < self.class(class).max_slots).then_some(open)
     }
 
-    /// The knobs with at most [`BASE_BATCH_SLOTS`] for batch.
+    /// The knobs with at most [`GUARANTEED_BATCH_SLOTS`] for batch.
     #[must_use]
-    pub fn with_base_batch_slots(&self) -> Self {
+    pub fn without_overflow_slots(&self) -> Self {
         let mut knobs = self.clone();
-        knobs.batch.max_slots = knobs.batch.max_slots.min(BASE_BATCH_SLOTS);
-        knobs.batch.reserved_slots = knobs.batch.reserved_slots.min(BASE_BATCH_SLOTS);
+        knobs.batch.max_slots = knobs.batch.max_slots.min(GUARANTEED_BATCH_SLOTS);
+        knobs.batch.reserved_slots = knobs.batch.reserved_slots.min(GUARANTEED_BATCH_SLOTS);
         knobs
     }
 
@@ -274,7 +275,7 @@ impl EngineKnobs {
             return self.clone();
         }
 
-        let mut knobs = self.with_base_batch_slots();
+        let mut knobs = self.without_overflow_slots();
         let batch = &mut knobs.batch;
         if shedding.shed_level == ShedLevel::Tighten {
             batch.max_slots = (batch.max_slots / TIGHT_SLOTS_DIVISOR).max(1);
@@ -292,15 +293,15 @@ impl EngineKnobs {
         knobs
     }
 
-    /// The knobs at a pace of `percent`. Below 100 batch has that share of its base slots, rounded up, so that the
-    /// machine stays cool. At 0 batch is paused and none is admitted.
+    /// The knobs at a pace of `percent`. Below 100 batch has that share of its guaranteed slots, rounded up, so
+    /// that the machine stays cool. At 0 batch is paused and none is admitted.
     #[must_use]
     pub fn paced(&self, percent: u32) -> Self {
         if percent >= 100 {
             return self.clone();
         }
 
-        let mut knobs = self.with_base_batch_slots();
+        let mut knobs = self.without_overflow_slots();
         let slots = &mut knobs.batch.max_slots;
         *slots = (*slots * percent).div_ceil(100);
         knobs.batch.reserved_slots = knobs.batch.reserved_slots.min(knobs.batch.max_slots);

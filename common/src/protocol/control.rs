@@ -199,7 +199,7 @@ pub enum CoordinatorMessage {
     },
     /// Ordered targets of each class, sent like the knobs.
     Fallbacks(Box<Fallbacks>),
-    /// Comfort power limit of the node's machine, once its chip is known and after every change.
+    /// Power budget of the node's machine, once its chip is known and after every change.
     Comfort {
         /// Raft log index that the sender has applied: the highest one wins.
         applied: u64,

@@ -2,12 +2,12 @@
 
 use pomona_common::machine::report::EngineReport;
 use pomona_common::policy::key::KeyTerms;
-use pomona_common::{BASE_BATCH_SLOTS, Class, ModelName};
+use pomona_common::{Class, GUARANTEED_BATCH_SLOTS, ModelName};
 
 /// Slots beyond the base ones open only where time and memory are spare. Requests that wait show that no further one is.
 pub fn batch_slots(engine: &EngineReport) -> u32 {
     let queued = engine.classes.get(&Class::Batch).filter(|batch| batch.waiting > 0);
-    let open = queued.map(|batch| batch.running).filter(|running| *running >= BASE_BATCH_SLOTS);
+    let open = queued.map(|batch| batch.running).filter(|running| *running >= GUARANTEED_BATCH_SLOTS);
 
     engine.knobs.batch.max_slots.min(open.unwrap_or(u32::MAX))
 }
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_queue_behind_the_base_slots_lowers_the_count() {
+    fn only_a_queue_behind_the_guaranteed_slots_lowers_the_count() {
         let slots = |running, waiting| {
             let classes = [(Class::Batch, ClassReport { running, waiting, ..ClassReport::default() })].into();
             batch_slots(&EngineReport { classes, ..EngineReport::default() })

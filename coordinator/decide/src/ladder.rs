@@ -324,7 +324,7 @@ fn limits(
 ) -> Limits {
     Limits {
         role,
-        // Comfort does not matter on unattended machines.
+        // The power budget does not apply to unattended machines.
         comfort: state.comfort(id, &node.chip).filter(|_| !node.is_alone),
         watts: node.power.value().map(|watts| watts.get()),
         is_needless: is_cramped(id, node, state) && has_substitutes(node, state, signals, now_s),

@@ -20,8 +20,8 @@ pub mod knob_sets;
 mod kv_transfer;
 pub mod ladder;
 pub mod lease;
-pub mod patience;
 pub mod planner;
+pub mod planning_delay;
 pub mod presence;
 pub mod proposal;
 mod readiness;
@@ -42,11 +42,11 @@ pub use gates::{GateBook, GateWatch, Transition};
 pub use kv_transfer::{KvRefusal, KvTransfer};
 pub use ladder::{Ladder, NodeSignals, STALLED_REASON, StalledBatch, standing};
 pub use lease::{Lease, Leases, Phase};
-pub use patience::PlanningDelay;
 pub use planner::{
     Explanation, Inventory, LastCopy, NodeInventory, NodeSessionView, PlanOutcome, Verdict, explain,
     last_copies, last_copies_on, plan,
 };
+pub use planning_delay::PlanningDelay;
 pub use presence::{Presence, presence};
 pub use proposal::{Proposal, TOO_LATE, apply_proposal};
 pub use readiness::{Readiness, TeamOffer, readiness};

@@ -1,10 +1,21 @@
 //! Decides which node holds which model. Pure: takes state, inventory and time, and returns the next plan, with the
-//! reason for every move and for every model without a node.
+//! reason for every move and for every unplaced model.
 //!
 //! Each plan builds on the one before: nodes keep their models as long as they may, and scores only decide where a
-//! replica is added or which surplus goes. So the same inventory gives the same plan, planning again changes nothing,
-//! and an additional node removes nothing. A replica that has to leave goes once enough others answer. Disconnected
-//! nodes keep their targets.
+//! replica is added or which surplus one is removed. So the same inventory gives the same plan, planning again changes
+//! nothing, and an additional node removes nothing. A replica that has to leave is unloaded once enough others are
+//! loaded. Disconnected nodes keep their assignments.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | to hold a model | The plan assigns the model to the node. The node's *target* lists all that it holds. |
+//! | to store a model | The weights are on the node's disk. |
+//! | move | One load or unload in a plan. |
+//! | site | A connected node, with the moves made so far. |
+//! | in demand | Requested within the last hour. |
+//! | to serve the team | The node takes requests from other machines. Its owner may decline that (`node.share`). |
+//! | shared machine | A rack or rented machine, as opposed to a laptop. |
+//! | adopted server | Another program, such as Ollama, that serves as a node's engine. |
 
 mod copies;
 mod demand;
@@ -42,28 +53,28 @@ use score::score;
 pub use spare_copies::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
 pub use switch::{Switch, has_other_place, switch, switchable};
 
-/// Limit on moves of one plan: the next one, half a second later, makes more. It is low, so that a mistake is seen
-/// before it is everywhere.
+/// Most loads and unloads in one plan; the next plan follows half a second later. The limit is low, so that a mistake
+/// is noticed before it reaches every node.
 pub const MAX_MOVES_PER_PLAN: usize = 16;
 
 /// The result of planning.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PlanOutcome {
-    /// The way to the next plan; `None` when the present one stands.
+    /// The changes that lead to the next plan; `None` if the current plan needs none.
     pub step: Option<PlanStep>,
-    /// Models without a place, and why.
+    /// Models that no node holds, each with the reason.
     pub unplaced: BTreeMap<ModelName, String>,
 }
 
-/// Plans; `now_s` is in seconds since 1970.
+/// Computes the next plan. `now_s` is Unix time in seconds.
 pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutcome {
     let mut planning = Planning::new(state, inventory, now_s);
     planning.mark_job_demand();
-    // First, so that the room of these models is free for others.
+    // Unloads come first, so that their memory is free for other models.
     planning.give_up_impossible();
     planning.unload_overfull();
     planning.end_job_replicas();
-    // Earlier models get the room when memory is short.
+    // When memory is short, models earlier in this order get it.
     let order = planning.order();
     let mut unplaced = BTreeMap::new();
     for model in &order {
@@ -71,7 +82,7 @@ pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutc
             unplaced.insert(model.name.clone(), why);
         }
     }
-    // Last, so that policies and stored models get the room first.
+    // Copies on demand come last, so that policies and already stored models get the memory first.
     for goal in [CopyGoal::Redundancy, CopyGoal::IdleMachines] {
         for model in &order {
             if planning.copy_on_demand(model, goal) {
@@ -83,13 +94,13 @@ pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutc
     PlanOutcome { step: planning.step(), unplaced }
 }
 
-/// A plan in the making. Each move changes `sites` at once, so later decisions see it.
+/// A plan under construction. Each move updates `sites` at once, so later decisions see its effect.
 struct Planning<'a> {
     state: &'a ClusterState,
     now_s: u64,
     sites: BTreeMap<NodeId, Site<'a>>,
     moves: Vec<Move>,
-    /// Models whose last copy is on its way from a departing node.
+    /// Models whose last copy is being copied off a departing node.
     being_saved: BTreeSet<ModelName>,
 }
 
@@ -105,7 +116,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Models by priority when memory is short: those that are always kept, then the most recently used, then by name.
+    /// Models by priority for memory: `Keep::Always` first, then the most recently used, then by name.
     fn order(&self) -> Vec<&'a ModelRecord> {
         let mut models: Vec<&ModelRecord> = self.state.catalogue.values().collect();
         models.sort_by_key(|model| self.rank(model));
@@ -118,7 +129,7 @@ impl<'a> Planning<'a> {
         (!kept, Reverse(placement.used_s(&model.name)), &model.name)
     }
 
-    /// Unloads what nodes cannot or must not hold, without waiting for other replicas.
+    /// Unloads models that their nodes cannot or must not hold, without waiting for replacement replicas.
     fn give_up_impossible(&mut self) {
         let mut impossible = Vec::new();
         for (id, site) in &self.sites {
@@ -145,13 +156,13 @@ impl<'a> Planning<'a> {
         }
         match site.may_hold(model) {
             Ok(()) => None,
-            // Its running answers finish while the new version is copied.
+            // The old version stays loaded, so that its requests finish while the new one is copied.
             Err(Rejected::OtherContents) if site.is_outdated(model) => None,
             Err(rejected) => Some(rejected.to_string()),
         }
     }
 
-    /// Unloads the least wanted models from nodes that have less memory than is planned for them.
+    /// Unloads the lowest-priority models from nodes whose planned weights exceed their memory.
     fn unload_overfull(&mut self) {
         let overfull: Vec<NodeId> =
             self.sites.values().filter(|site| site.is_overfull()).map(|site| site.id).collect();
@@ -164,14 +175,14 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// What an overfull node gives up next.
+    /// The lowest-priority model of an overcommitted node; `None` once its models fit.
     fn least_wanted(&self, id: NodeId) -> Option<&'a ModelName> {
         let site = self.sites.get(&id).filter(|site| site.is_overfull())?;
         let held = site.holds.iter().filter_map(|name| self.state.catalogue.get(*name));
         held.max_by_key(|model| self.rank(model)).map(|model| &model.name)
     }
 
-    /// Gives a model the replicas that its policy asks for; returns why it has none, if so.
+    /// Gives a model the replicas that its policy asks for. Returns the reason if it ends up with none.
     fn place(&mut self, model: &'a ModelRecord) -> Option<String> {
         let policy = self.state.placement.policy(&model.name);
         if self.is_idle(model, &policy) {
@@ -180,7 +191,7 @@ impl<'a> Planning<'a> {
             }
             return Some("not requested within its time to live; the next request loads it".into());
         }
-        // New replicas first: the old ones go only once enough others answer.
+        // Add before removing: old replicas are unloaded only once enough others are loaded.
         self.add(model, &policy);
         self.let_go(model, &policy);
         self.remove_surplus(model, &policy);
@@ -188,9 +199,9 @@ impl<'a> Planning<'a> {
             self.push_out_others(model, &policy);
         }
         if !self.has_place(model, &policy) {
-            // Better where memory was short, or the engine was killed with it, than nowhere.
+            // As a last resort, allow nodes that the model had to leave for low memory or engine kills.
             for site in self.sites.values_mut() {
-                site.homeless.insert(&model.name);
+                site.unplaced.insert(&model.name);
             }
             self.add(model, &policy);
         }
@@ -200,18 +211,18 @@ impl<'a> Planning<'a> {
         None
     }
 
-    /// Whether a node that serves the team holds it.
+    /// Whether the model is placed on a node that takes requests from other machines.
     fn has_place(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
         self.sites.values().any(|site| site.node.audience.is_team() && site.is_place_of(model, policy))
     }
 
-    /// Whether its time to live is over, and no request uses it.
+    /// Whether the model's time to live has expired, and no request is using it.
     fn is_idle(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
         let Keep::Ttl(ttl_s) = policy.keep else {
             return false;
         };
         let unused_s = self.now_s.saturating_sub(self.state.placement.used_s(&model.name));
-        // Its recorded time of use may be a step old.
+        // The time of last use is recorded only periodically, so allow for one interval of lag.
         unused_s > ttl_s + self.state.placement.use_step_s(&model.name)
             && !self.sites.values().any(|site| site.node.busy.contains(&model.name))
     }
@@ -236,7 +247,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Adds replicas until `count` of them stay on nodes that answer everybody.
+    /// Adds replicas until `count` of them are on nodes that take requests from other machines.
     fn fill(&mut self, model: &'a ModelRecord, policy: &ModelPolicy, count: usize) {
         let staying = self.staying(model, policy);
         let mut missing = count.saturating_sub(self.serving_team(&staying).len());
@@ -246,12 +257,12 @@ impl<'a> Planning<'a> {
         let able = Vec::from_iter(self.sites.keys().copied().filter(|id| self.can_load(*id, model, policy)));
         let mut candidates = self.serving_team(&able);
         if candidates.is_empty() && staying.is_empty() {
-            // Their owners can still use it.
+            // Fall back to nodes that serve only their owners, so that at least they can use the model.
             candidates = able;
         }
         let mut left = candidates.clone();
         while missing > 0 {
-            // With spread, each replica changes the next one's score.
+            // If the policy spreads replicas over machine roles, each added replica changes the next one's scores.
             let pools = self.pools(model, policy, None);
             let best = left
                 .iter()
@@ -272,9 +283,9 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Removes replicas from nodes that are drained, of a kind outside the policy, short of memory, killed with them,
-    /// or unable to load them: as soon as enough others answer, and from a drained node at its deadline at the latest,
-    /// unless its last copy is still being saved.
+    /// Removes replicas from nodes that are draining, outside the policy's pools, short of memory, quarantined for the
+    /// model or unable to load it. Waits until enough other replicas are loaded. A draining node waits only until its
+    /// deadline, unless the model's last copy is still being copied off it.
     fn let_go(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let staying = self.staying(model, policy);
         let is_replaced = self.enough_answer(&self.serving_team(&staying), model, policy);
@@ -288,7 +299,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Whether so many of the staying replicas answer that the others may go.
+    /// Whether enough of the `staying` replicas are loaded for the others to be removed.
     fn enough_answer(&self, staying: &[NodeId], model: &ModelRecord, policy: &ModelPolicy) -> bool {
         let answering = self.answering(staying, model);
         match policy.replicas {
@@ -298,8 +309,8 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Why a replica that cannot stay goes in this plan; `None` while it has to wait. `is_replaced` says whether enough
-    /// others answer.
+    /// The reason to unload a departing replica in this plan; `None` while it has to wait. `is_replaced` says whether
+    /// enough other replicas are loaded.
     fn why_leaves_now(
         &self,
         site: &Site<'a>,
@@ -310,11 +321,11 @@ impl<'a> Planning<'a> {
         let is_busy = site.node.busy.contains(&model.name);
         if let Availability::Draining { until_s } = site.availability {
             let is_wanted = policy.replicas != Replicas::Count(0);
-            // No other node can answer before the copy has arrived.
+            // This node has the only copy, so it keeps serving until another node has received the weights.
             if is_wanted && site.node.serves && self.being_saved.contains(&model.name) {
                 return None;
             }
-            // What runs there may finish until the deadline; new work goes elsewhere already.
+            // Running requests may finish until the drain deadline. New requests already go elsewhere.
             let is_needed = is_busy || (is_wanted && site.is_kv_source());
             let is_due = self.now_s >= until_s || (is_replaced && !is_needed);
             return is_due.then(|| "the node is drained".to_owned());
@@ -329,13 +340,13 @@ impl<'a> Planning<'a> {
             return Some(Rejected::Quarantined.to_string());
         }
         if site.relocates(&model.name, policy) {
-            // Batch is held and throttled there: running requests may finish.
+            // The node already throttles batch work and admits no more, so running requests may finish.
             return (!is_busy).then(|| Rejected::Relocated.to_string());
         }
         Some(Rejected::OtherPool(site.record.role).to_string())
     }
 
-    /// Removes the worst surplus replicas, while enough others answer.
+    /// Removes replicas beyond the policy's count, the lowest score first, while enough others are loaded.
     fn remove_surplus(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let Replicas::Count(count) = policy.replicas else {
             return;
@@ -367,13 +378,13 @@ impl<'a> Planning<'a> {
         worst.map(|site| site.id)
     }
 
-    /// Connected nodes that hold a model.
+    /// The connected nodes to which the plan assigns a model.
     fn holders(&self, model: &ModelName) -> Vec<NodeId> {
         let sites = self.sites.values();
         sites.filter(|site| site.holds.contains(model)).map(|site| site.id).collect()
     }
 
-    /// Of those, the ones that may go on holding it.
+    /// The nodes that hold a model and may keep it.
     fn staying(&self, model: &ModelRecord, policy: &ModelPolicy) -> Vec<NodeId> {
         let holders = self.sites.values().filter(|site| site.holds.contains(&model.name));
         holders.filter(|site| may_stay(site, model, policy)).map(|site| site.id).collect()
@@ -384,7 +395,7 @@ impl<'a> Planning<'a> {
         sites.filter(|site| site.node.audience.is_team()).map(|site| site.id).collect()
     }
 
-    /// How many of these answer for a model already.
+    /// Number of these nodes that have the model's current version loaded.
     fn answering(&self, ids: &[NodeId], model: &ModelRecord) -> usize {
         let sites = ids.iter().filter_map(|id| self.sites.get(id));
         let answering =
@@ -392,7 +403,8 @@ impl<'a> Planning<'a> {
         answering.count()
     }
 
-    /// The kinds of machine that have a replica, one node left out, if the policy asks for spread.
+    /// The machine roles that have a replica, ignoring the node `without`; `None` unless the policy spreads replicas
+    /// over roles.
     fn pools(
         &self,
         model: &ModelRecord,
@@ -416,7 +428,7 @@ impl<'a> Planning<'a> {
         if let Some(node) = self.offline_holder(&model.name) {
             return format!("it is on {}, which is offline", node.name);
         }
-        // The node that came closest to taking it explains most.
+        // Report the node that came closest to taking the model, since its reason is the most useful.
         let rejections =
             self.sites.values().filter_map(|site| Some((site, site.could_take(model, policy).err()?)));
         match rejections.max_by_key(|(site, rejected)| (rejection::rank(rejected), Reverse(site.id))) {
@@ -427,7 +439,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// A disconnected node that has a model in its target.
+    /// A disconnected node to which the plan assigns a model.
     fn offline_holder(&self, model: &ModelName) -> Option<&'a NodeRecord> {
         let mut targets = self.state.plan.nodes.iter();
         let (id, _) =
@@ -435,7 +447,7 @@ impl<'a> Planning<'a> {
         self.state.nodes.get(id)
     }
 
-    /// Returns whether the plan had a move left.
+    /// Assigns a model to a node. Returns `false`, and does nothing, if the plan has reached its limit of moves.
     fn load(&mut self, node: NodeId, model: &'a ModelRecord, reason: String) -> bool {
         if !self.record_move(Move { model: model.name.clone(), node, load: true, reason }) {
             return false;
@@ -446,7 +458,7 @@ impl<'a> Planning<'a> {
         true
     }
 
-    /// The counterpart of [`Planning::load`], with the same result.
+    /// Removes a model from a node. Returns `false`, and does nothing, if the plan has reached its limit of moves.
     fn unload(&mut self, node: NodeId, model: &ModelName, reason: String) -> bool {
         if !self.record_move(Move { model: model.clone(), node, load: false, reason }) {
             return false;
@@ -467,7 +479,7 @@ impl<'a> Planning<'a> {
         true
     }
 
-    /// The moves made; every connected node gets a target.
+    /// The finished plan step: its moves, and the connected nodes that are new to the plan. `None` if it has neither.
     fn step(self) -> Option<PlanStep> {
         let present = &self.state.plan;
         let ids = self.sites.keys().copied();
@@ -479,23 +491,23 @@ impl<'a> Planning<'a> {
     }
 }
 
-/// Whether a node may go on holding a model.
+/// Whether a node may keep its replica of a model.
 fn may_stay(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy) -> bool {
     let is_welcome = policy.is_in_pool(site.record.role) || policy.pins.contains(&site.id);
     let leaves = site.availability.is_draining()
         || site.quarantines(&model.name)
         || site.relocates(&model.name, policy);
-    // Where it cannot be loaded it does not count, unless it is to be everywhere.
+    // A replica that failed to load is replaced, unless the policy is `Everywhere`.
     let is_useless = site.has_failed(model) && policy.replicas != Replicas::Everywhere;
     is_welcome && !leaves && !is_useless
 }
 
-/// Orders the nodes for a model: the greater is better. Among equal scores the lower id wins.
+/// Sort key of a node for a model: greater is better. Among equal scores the lower id wins.
 fn preference(site: &Site<'_>, model: &ModelRecord, pools: Option<&[MachineRole]>) -> (i64, Reverse<NodeId>) {
     (score(site, model, pools).points, Reverse(site.id))
 }
 
-/// The kinds of machine among these that hold a model.
+/// The machine roles of those `sites` that hold a model.
 fn pools_of<'a>(sites: impl Iterator<Item = &'a Site<'a>>, model: &ModelName) -> Vec<MachineRole> {
     let holders = sites.filter(|site| site.holds.contains(model));
     holders.map(|site| site.record.role).collect()

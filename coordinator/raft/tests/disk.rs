@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
 use redb::{Database, StorageBackend};
 
@@ -61,7 +61,7 @@ impl Disk {
         // The file stays locked until the previous database has closed in the background.
         let began = Instant::now();
         while Arc::strong_count(content) > 1 {
-            assert!(began.elapsed() < PATIENCE, "disk {number} stays open");
+            assert!(began.elapsed() < TIMEOUT, "disk {number} stays open");
             std::thread::sleep(Duration::from_millis(1));
         }
         let disk = Disk { number, content: content.clone(), history: history.clone(), room: room.clone() };
@@ -198,6 +198,6 @@ pub(crate) fn config() -> ReplicaConfig {
 pub(crate) async fn leading(log: Arc<Database>, machine: Arc<Database>) -> Replica {
     let replica = Replica::start_on(config(), log, machine, Alone).await.unwrap();
     replica.found().await.unwrap();
-    assert!(replica.wait_for_leader(PATIENCE).await);
+    assert!(replica.wait_for_leader(TIMEOUT).await);
     replica
 }

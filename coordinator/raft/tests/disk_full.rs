@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use crate::disk::{Disk, History, leading};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, Reply};
@@ -34,7 +34,7 @@ async fn full_disk_is_reported_without_data_loss() {
         // A write that hangs is late every time, whereas a busy machine only delays some tries.
         let began = Instant::now();
         while fill_at(point).await >= AT_ONCE {
-            assert!(began.elapsed() < PATIENCE, "point {point} is never reported at once");
+            assert!(began.elapsed() < TIMEOUT, "point {point} is never reported at once");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use crate::disk::{Disk, History};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, MemberChange, Reply};
@@ -77,7 +77,7 @@ async fn far_cluster() -> (Arc<Cluster>, [Replica; 3]) {
     let second = start(&cluster, 2).await;
     let third = start(&cluster, 3).await;
     first.found().await.unwrap();
-    assert!(first.wait_for_leader(PATIENCE).await);
+    assert!(first.wait_for_leader(TIMEOUT).await);
     commit(&first, &Command::Found(ClusterId::from_bits(5))).await;
     for change in
         [MemberChange::AddLearner(2), MemberChange::AddLearner(3), MemberChange::SetVoters([1, 2, 3].into())]
@@ -94,7 +94,7 @@ async fn commit(through: &Replica, command: &Command) -> Reply {
     loop {
         match through.write(command.clone()).await {
             Ok(reply) => return reply,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
         }
     }
 }
@@ -124,12 +124,12 @@ async fn slow_entries_and_snapshots_reach_far_coordinators() {
     tokio::join!(commit(&first, &large), commit(&first, &admission));
     assert_eq!(second.read().await.unwrap().nodes.len(), 1);
 
-    first.compact(PATIENCE).await.unwrap();
+    first.compact(TIMEOUT).await.unwrap();
     let fourth = start(&cluster, 4).await;
     first.change_members(MemberChange::AddLearner(4)).await.unwrap();
     let mut state = fourth.state();
     let caught_up = state.wait_for(|state| state.nodes.len() == 1);
-    assert!(tokio::time::timeout(PATIENCE, caught_up).await.is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, caught_up).await.is_ok());
 }
 
 // On a paused clock, so that a busy machine does not use up the leader's wait.
@@ -139,7 +139,7 @@ async fn a_far_learner_applies_the_last_commit_before_its_removal() {
     let leader = start(&cluster, 1).await;
     let learner = start(&cluster, 2).await;
     leader.found().await.unwrap();
-    assert!(leader.wait_for_leader(PATIENCE).await);
+    assert!(leader.wait_for_leader(TIMEOUT).await);
     commit(&leader, &Command::Found(ClusterId::from_bits(5))).await;
     leader.change_members(MemberChange::AddLearner(2)).await.unwrap();
     learner.read().await.unwrap();
@@ -151,5 +151,5 @@ async fn a_far_learner_applies_the_last_commit_before_its_removal() {
     leader.change_members(MemberChange::RemoveLearner(2)).await.unwrap();
     let mut state = learner.state();
     let applied = state.wait_for(|state| state.nodes.len() == 2);
-    assert!(tokio::time::timeout(PATIENCE, applied).await.is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, applied).await.is_ok());
 }

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use crate::disk::{Disk, History, leading};
 use pomona_common::{ClusterId, NodeId, limits};
 use pomona_decide::{Command, Reply};
@@ -23,7 +23,7 @@ fn concurrent_writers_do_not_block_each_other() {
         runtime.block_on(write_all());
         done.send(()).unwrap();
     });
-    all_done.recv_timeout(PATIENCE).expect("all have written");
+    all_done.recv_timeout(TIMEOUT).expect("all have written");
 }
 
 async fn write_all() {

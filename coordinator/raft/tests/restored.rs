@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use pomona_common::policy::key::{KeyHash, KeyRecord};
 use pomona_common::{ClusterId, KeyId, NodeId};
 use pomona_decide::{Command, MemberChange, Reply};
@@ -79,7 +79,7 @@ impl Cluster {
         }
         let first = cluster.replica(1);
         first.found().await.unwrap();
-        assert!(first.wait_for_leader(PATIENCE).await);
+        assert!(first.wait_for_leader(TIMEOUT).await);
         let founded = first.write(Command::Found(ClusterId::from_bits(5))).await;
         assert_eq!(founded.unwrap(), Reply::Done);
         for number in 2..=size {
@@ -112,7 +112,7 @@ impl Cluster {
         // A database that is still open would write over a restored file.
         for name in ["log.redb", "state.redb"] {
             while let Err(error) = redb::Database::open(self.folders[&number].path().join(name)) {
-                assert!(began.elapsed() < PATIENCE, "{error}");
+                assert!(began.elapsed() < TIMEOUT, "{error}");
                 sleep(Duration::from_millis(20)).await;
             }
         }
@@ -146,7 +146,7 @@ impl Cluster {
 
     async fn catch_up(&self, number: u64) {
         let replica = self.replica(number);
-        tokio::time::timeout(PATIENCE, replica.catch_up())
+        tokio::time::timeout(TIMEOUT, replica.catch_up())
             .await
             .expect("it learns what the others know")
             .unwrap();
@@ -165,7 +165,7 @@ impl Cluster {
                 return;
             }
             let counts: Vec<usize> = states.iter().map(|state| state.nodes.len()).collect();
-            assert!(began.elapsed() < PATIENCE, "nodes {counts:?} of {}", self.admitted.len());
+            assert!(began.elapsed() < TIMEOUT, "nodes {counts:?} of {}", self.admitted.len());
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -256,7 +256,7 @@ async fn a_restored_voter_gives_a_deposed_leader_no_quorum() {
     let command = Command::AdmitNode { id: node, name: "later".into(), now_s: 1 };
     let began = Instant::now();
     while cluster.replica(2).write(command.clone()).await.is_err() {
-        assert!(began.elapsed() < PATIENCE, "no new leader");
+        assert!(began.elapsed() < TIMEOUT, "no new leader");
     }
     cluster.admitted.push(node);
 
@@ -317,13 +317,13 @@ async fn sole_survivor_recovers_without_its_peers() {
     let admit = Command::AdmitNode { id: node, name: "with it".into(), now_s: 1 };
     let began = Instant::now();
     while let Err(error) = pomona_raft::recover(&folder, 3, |_| vec![admit.clone()]) {
-        assert!(began.elapsed() < PATIENCE, "{error:?}");
+        assert!(began.elapsed() < TIMEOUT, "{error:?}");
         sleep(Duration::from_millis(20)).await;
     }
     cluster.admitted.push(node);
     cluster.start(3).await;
     let survivor = cluster.replica(3);
-    assert!(!survivor.is_catching_up() && survivor.wait_for_leader(PATIENCE).await);
+    assert!(!survivor.is_catching_up() && survivor.wait_for_leader(TIMEOUT).await);
     cluster.agrees().await;
     assert_eq!(survivor.write(command("after")).await.unwrap(), Reply::Done);
     // Other coordinators can still join it.

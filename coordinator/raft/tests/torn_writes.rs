@@ -2,7 +2,7 @@
 //! unsynced writes are kept, dropped or torn at random. After the restart everything acknowledged is there, or the
 //! restart fails with a named error. (`kill -9` cannot show this: the page cache survives it.)
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use crate::disk::{Alone, Disk, History, Image, Operation, config, leading};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, Move, PlanStep, Reply};
@@ -43,7 +43,7 @@ async fn record() -> Vec<Operation> {
         history.lock().unwrap().push(Operation::Acknowledged(i));
         if SNAPSHOTS.contains(&(i + 1)) {
             history.lock().unwrap().push(Operation::Snapshot(true));
-            replica.compact(PATIENCE).await.unwrap();
+            replica.compact(TIMEOUT).await.unwrap();
             history.lock().unwrap().push(Operation::Snapshot(false));
         }
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 use openraft::{EmptyNode, SnapshotMeta, Vote};
 use pomona_common::{Aliases, ClusterId, NodeId};
 use pomona_decide::{BatchCommand, Command, MemberChange, Reply, Revision};
@@ -87,19 +87,19 @@ async fn older_coordinator_receives_only_compatible_entries() {
     wire.version.store(OLDER, Ordering::Relaxed);
     let newer = start(1, folder.path(), &wire).await;
     newer.found().await.unwrap();
-    assert!(newer.wait_for_leader(PATIENCE).await);
+    assert!(newer.wait_for_leader(TIMEOUT).await);
     let node = NodeId::from_bits(7);
     let admit = Command::AdmitNode { id: node, name: "mini-7".into(), now_s: 1 };
     for command in [Command::Found(ClusterId::from_bits(1)), admit] {
         assert_eq!(newer.write(command).await.unwrap(), Reply::Done);
     }
     // A snapshot, so that the older one gets state, and not only the log.
-    newer.compact(PATIENCE).await.unwrap();
+    newer.compact(TIMEOUT).await.unwrap();
     let older = start(2, folder.path(), &wire).await;
     newer.change_members(MemberChange::AddLearner(2)).await.unwrap();
     let mut seen = older.state();
     let caught_up = seen.wait_for(|state| state.nodes.contains_key(&node));
-    tokio::time::timeout(PATIENCE, caught_up).await.expect("it catches up").unwrap();
+    tokio::time::timeout(TIMEOUT, caught_up).await.expect("it catches up").unwrap();
 
     let set_aliases = Command::SetAliases(Revision {
         set: Aliases { version: 1, ..Aliases::default() },

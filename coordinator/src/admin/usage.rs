@@ -102,8 +102,8 @@ impl PageSummary {
     /// A summary outlasts a caller that stops waiting, so that the page's next poll finds it.
     async fn refresh(&self, admin: &Admin) -> Result<(), AdminError> {
         let has_totals = || self.totals.lock().is_some();
-        let patience = || if has_totals() { FRESH_TIMEOUT } else { Duration::MAX };
-        let Ok(mut cache) = timeout(patience(), self.cache.clone().lock_owned()).await else {
+        let refresh_timeout = || if has_totals() { FRESH_TIMEOUT } else { Duration::MAX };
+        let Ok(mut cache) = timeout(refresh_timeout(), self.cache.clone().lock_owned()).await else {
             return Ok(());
         };
         let began = Instant::now();
@@ -122,7 +122,7 @@ impl PageSummary {
             cache.renew(began, began.elapsed());
             Ok(())
         });
-        timeout(patience(), running).await.map_or(Ok(()), |outcome| outcome.map_err(unavailable)?)
+        timeout(refresh_timeout(), running).await.map_or(Ok(()), |outcome| outcome.map_err(unavailable)?)
     }
 }
 

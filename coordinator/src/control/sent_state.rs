@@ -277,8 +277,8 @@ impl SentState {
         Some(CoordinatorMessage::LengthRefusals(refusals))
     }
 
-    /// Has shedding, drain, comfort and the need for keys sent again: another coordinator's messages may have
-    /// replaced them.
+    /// Has shedding, drain, the power budget and the need for keys sent again: another coordinator's messages
+    /// may have replaced them.
     pub(crate) fn repeat_shedding(&mut self) {
         self.shedding = None;
         self.is_draining = None;

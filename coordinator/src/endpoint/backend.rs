@@ -229,7 +229,7 @@ impl CoordinatorBackend {
             // Not remembered as a failure: a node may connect in the next moment.
             return Err(unanswered());
         }
-        // No digest covers the answer, so the team's word counts first. A silent node would use up a list's patience.
+        // No digest covers the answer, so the team's word counts first. A silent node would use up a listing's timeout.
         holders.sort_by_cached_key(|(connected, _)| {
             let node = connected.session.peer().role.node();
             let is_of_team = node.is_some_and(|node| rented::is_of_team(&state, node));

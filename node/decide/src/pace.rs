@@ -1,4 +1,4 @@
-//! The share of time that a machine gives to batch work, so that it stays comfortable for its person: as much as its
+//! The share of time that a machine gives to batch work, so that it stays cool and quiet for its user: as much as its
 //! power budget leaves room for, and none while other work such as a build exceeds the budget. The node decides this
 //! every second from its own sensors. The offload ladder acts later: it moves work off a machine that stays too warm.
 
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn power_settles_within_the_budget() {
-        // Watts when idle, at full pace, comfortable: a MacBook Pro, one with a Max, an Air.
+        // Watts when idle, at full pace, and of the power budget: a MacBook Pro, one with a Max, an Air.
         for (idle, full, comfort) in [(5.0, 65.0, 35.0), (7.5, 120.0, 45.0), (3.5, 24.0, 8.0)] {
             for (is_delicate, aim) in [(false, POWER_SETPOINT), (true, QUIET_POWER_SETPOINT)] {
                 let seen = settled(idle, full, comfort, is_delicate);

@@ -113,9 +113,9 @@ impl Watchdog {
         }
         let factor = if self.compiles_kernels { CUDA_FACTOR } else { 1 };
         let (max_stalled, canary_within) = (factor * MAX_STALLED_TICKS, factor * CANARY_WITHIN);
-        let patience = factor * if seen.loads { MAX_SILENT_TICKS_LOADING } else { MAX_SILENT_TICKS };
-        if self.silent > patience {
-            return Verdict::Wedged(format!("it did not respond for {patience} s"));
+        let max_silent = factor * if seen.loads { MAX_SILENT_TICKS_LOADING } else { MAX_SILENT_TICKS };
+        if self.silent > max_silent {
+            return Verdict::Wedged(format!("it did not respond for {max_silent} s"));
         }
         if seen.loads {
             // Parts of a load and steps take turns.

@@ -5,7 +5,7 @@ use pomona_common::{ModelName, Request, Task};
 use crate::image_span::ImageSpan;
 use crate::kv_cache::Prompt;
 
-/// How a sequence uses the prefix cache. The default is that of a plain answer.
+/// How a sequence uses the prefix cache. The default suits an ordinary generation request.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Caching {
     /// Only sequences with the same salt share prefixes.
@@ -22,22 +22,22 @@ pub struct Caching {
 /// Whether a later prompt will continue a sequence, and so whether its KV is worth keeping.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FollowUp {
-    /// The scheduler judges by the class and by the prefix that it shares with others.
+    /// The scheduler decides from the sequence's class, and from the prefix that it shares with other prompts.
     #[default]
     Possible,
     /// The sequence runs only to leave its KV in the cache.
     Certain,
-    /// The sequence is no part of a conversation.
+    /// The sequence is not part of a conversation, so its KV is dropped.
     Never,
 }
 
 impl Caching {
-    /// The use that a request makes of the cache.
+    /// Derives the cache settings from a request's task and hints.
     pub fn of(request: &Request) -> Self {
         let follow_up = match request.task {
             Task::Generate | Task::Score => FollowUp::Possible,
             Task::WarmUp { .. } => FollowUp::Certain,
-            // The KV of an encoding depends on where its inputs begin, so it fits no other prompt.
+            // An embedding request packs several inputs into one prompt, so no other prompt can reuse its KV.
             Task::Encode(_) | Task::Forward(_) | Task::Canary | Task::Copy { .. } | Task::Stage(_) => {
                 FollowUp::Never
             }

@@ -1,33 +1,37 @@
-//! Decides when a model's weights are checked although none of its KV leaves the engine, as with short prompts.
+//! Schedules the *canary*, a test computation that detects corrupted weights. KV that leaves the engine triggers one
+//! anyway; this timer covers work that exports none, such as short prompts.
 
 use std::time::Duration;
 
-/// Time between two canaries, in times of the last one. This keeps them under 1 % of the engine's time.
+/// Time between two weight checks (canaries), as a multiple of the last one's duration. This keeps them under 1 % of
+/// the engine's time.
 const GAP_PER_COST: u32 = 125;
-/// Least time of steps that makes a canary urgent, also before the first one is timed.
+/// Least unchecked compute time that makes a weight check urgent. It also applies before the first check was timed.
 const MIN_WORK: Duration = Duration::from_secs(1);
-/// Time after which any unchecked step makes a canary due.
+/// Time after which any unchecked step makes a weight check due.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Rest after a slice, in times of that slice, while interactive answers run. They lose at most a tenth of their speed.
+/// Pause after each time slice of a weight check while interactive requests run, as a multiple of the slice. They lose
+/// at most a tenth of their speed.
 const REST_PER_SLICE: u32 = 9;
 
-/// The timer of one model. Only a step makes a canary due, so none wakes an idle engine.
+/// Schedules the weight checks (canaries) of one model. Only a step makes a check due, so none wakes an idle engine.
 #[derive(Debug, Default)]
 pub struct CanaryTimer {
-    /// Time of the steps for requests since the last canary; `None` if there was none.
+    /// Compute time of requests since the last weight check; `None` if no request has run.
     unchecked_work: Option<Duration>,
-    /// End of the last canary.
+    /// When the last weight check ended.
     checked_at: Duration,
-    /// Time of the last canary.
+    /// Duration of the last weight check.
     cost: Duration,
-    /// Time of the slices of the canary that has begun.
+    /// Compute time spent so far on the current weight check.
     spent: Duration,
     rests_until: Duration,
     is_due: bool,
 }
 
 impl CanaryTimer {
-    /// Notes a step. That of a health check needs no canary, but starts the one that earlier requests have left.
+    /// Records a step. A health check's step adds no unchecked work, but can trigger the weight check for earlier
+    /// requests.
     pub fn note_step(&mut self, took: Duration, is_for_request: bool, now: Duration) {
         if is_for_request {
             *self.unchecked_work.get_or_insert_default() += took;
@@ -37,12 +41,13 @@ impl CanaryTimer {
         self.is_due |= self.is_urgent() || (is_old && self.unchecked_work.is_some());
     }
 
-    /// Whether a slice of the canary runs now. Unless it is urgent, it waits for the end of interactive answers.
+    /// Whether a time slice of the weight check should run now. Unless the check is urgent, it waits until no
+    /// interactive request runs.
     pub fn wants_slice(&self, has_interactive: bool, now: Duration) -> bool {
         self.is_due && (!has_interactive || (self.is_urgent() && now >= self.rests_until))
     }
 
-    /// Notes a slice of any canary of the model, whatever has started it.
+    /// Records a time slice of a weight check, whether or not this timer started the check.
     pub fn note_slice(&mut self, took: Duration, is_last: bool, now: Duration) {
         self.spent += took;
         self.rests_until = now + REST_PER_SLICE * took;
@@ -67,7 +72,8 @@ mod tests {
     const STEP: Duration = Duration::from_millis(50);
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// The canaries of an hour, and their share of it, with a pause after each step. A canary has four slices.
+    /// Simulates an hour with a pause after each step. Returns the number of weight checks, of four slices each, and
+    /// their share of the time.
     fn run_for_an_hour(slice: Duration, pause: Duration, is_interactive: bool) -> (u32, f64) {
         let (mut timer, mut now, mut slices) = (CanaryTimer::default(), Duration::ZERO, 0u32);
         while now < HOUR {

@@ -1,5 +1,5 @@
-//! Sizes prompt chunks so that one layer fits a slice, and its temporary arrays the scratch memory. Attention costs more
-//! per token as the context grows: a chunk that is quick and small at the beginning of a long prompt is not at its end.
+//! Sizes prefill chunks so that one layer fits in a time slice, and its temporary arrays fit in the scratch memory.
+//! Attention costs more per token as the context grows, so chunks shrink towards the end of a long prompt.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,24 +10,24 @@ use crate::prefill_cost::{MIN_CHUNK_TOKENS, PrefillCost, round_down};
 use crate::speed_meter::SpeedMeter;
 use crate::step::RowWork;
 
-/// Smallest chunk of interactive prompts without context, even beyond a slice. Where one layer fills a slice, as with 0.5B
-/// parameters on two cores, chunks of 16 halved the throughput and delayed first tokens ninefold.
+/// Smallest chunk of an interactive prompt at zero context, even if a layer then exceeds its time slice. With 0.5B
+/// parameters on two cores, chunks of 16 halved the throughput and made the time to first token nine times as long.
 const MIN_INTERACTIVE_TOKENS: f64 = 288.0;
-/// Tokens per second without context before the first measurement: near the 209 to 225 that others publish for dense
-/// models of 9B to 27B on Macs. Too low a guess only keeps a slow KV fetch going, too high a one gives up a useful one.
+/// Prefill tokens per second at zero context, assumed until measured: near the 209 to 225 that others publish for dense
+/// models of 9B to 27B on Macs. A low guess only prolongs a slow KV fetch, while a high one abandons a useful fetch.
 const ASSUMED_PREFILL_RATE: f64 = 300.0;
 
 /// Chunk sizes and measured speeds of one model.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ChunkSizes {
     pub(crate) cost: PrefillCost,
-    /// Measured seconds per layer for a token without context.
+    /// Measured seconds per layer for one prompt token at zero context.
     seconds: Option<f64>,
     pub(crate) meter: SpeedMeter,
 }
 
 impl ChunkSizes {
-    /// Learns from the time of one layer, if all of these rows are prompts.
+    /// Updates the estimate from the measured time of one layer, if the step had only prefill chunks.
     pub(crate) fn note(&mut self, rows: &[RowWork], layer: Duration) {
         let weighed = rows.iter().map(|row| f64::from(row.len) * self.cost.relative(row.start + row.len));
         let tokens: f64 = weighed.sum();
@@ -37,14 +37,15 @@ impl ChunkSizes {
         }
     }
 
-    /// Expected time to prefill these positions with a model of so many layers.
+    /// Expected time to prefill these positions through all `layers`.
     pub(crate) fn prefill_time(&self, positions: Range<u32>, layers: usize) -> Duration {
         let token = self.seconds.map_or(1.0 / ASSUMED_PREFILL_RATE, |layer| layer * layers as f64);
         let relative = self.cost.relative(positions.start.midpoint(positions.end));
         Duration::from_secs_f64(token * relative * positions.len() as f64)
     }
 
-    /// Number of tokens that a layer reads in `time` after `context` others; no bound before the first measurement.
+    /// Number of tokens that one layer prefills in `time`, after `context` tokens; unbounded before the first
+    /// measurement.
     pub(crate) fn within_time(&self, class: Class, context: u32, time: Duration) -> u32 {
         let Some(seconds) = self.seconds else {
             return u32::MAX;
@@ -73,7 +74,7 @@ mod tests {
             emits: false,
             drafts: Vec::new(),
         };
-        // A decoding row says nothing of prompts.
+        // A decode step does not count as a prefill measurement.
         sizes.note(&[row(100, 1)], slice);
         assert_eq!(sizes.within_time(Class::Batch, 0, slice), u32::MAX);
         sizes.note(&[row(0, 256)], Duration::from_millis(40));
@@ -95,7 +96,7 @@ mod tests {
         assert_eq!([0..6000, 6000..12_000].map(|at| seconds(&sizes, at)), [24.0, 60.0]);
     }
 
-    /// Qwen3.5-27B on Metal: 24 heads of 256, whose scores are whole matrices.
+    /// The shape of Qwen3.5-27B on Metal: 24 heads of size 256, whose attention score matrices are materialised.
     #[test]
     fn score_matrices_fit_the_scratch_memory() {
         let mut sizes = ChunkSizes::default();

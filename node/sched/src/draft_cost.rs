@@ -1,22 +1,25 @@
-//! Bounds the drafts of a step by the scratch memory, so that long ones take nothing from the KV budget.
+//! Bounds the speculative draft tokens of a step by the scratch memory, so that long drafts take nothing from the KV
+//! budget.
 
 use crate::prefill_cost::PrefillCost;
 
-/// Greatest depth of any source. Metal's quantised product takes up to 32 rows in one tile.
+/// Most draft tokens per sequence and step. Metal's quantised matrix product takes up to 32 tokens in one tile.
 pub(crate) const MAX_DEPTH: u32 = 31;
-/// Greatest short depth where a device has no limit of its own.
+/// Default of [`DraftCost::short_depth`], for devices without a limit of their own.
 const SHORT_DEPTH: u32 = 7;
 
-/// Cost of a step with drafts on one model and back end, beyond that of a prompt chunk of its width.
+/// Memory cost of verifying draft tokens on one model and back end, beyond that of a prefill chunk of the same length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DraftCost {
-    /// Greatest depth that the device's decode attention takes. Longer drafts run in slices, and only if they fit.
+    /// Most draft tokens that the device's decode attention kernel handles. Longer drafts run in interruptible time
+    /// slices, and only if they fit in memory.
     pub short_depth: u32,
-    /// Temporary bytes of a layer for each pair of a token and its context.
+    /// Temporary bytes of a layer for each query-key pair.
     pub pair_bytes: u64,
-    /// Bytes for each token that all layers keep until the step ends, to roll their states back.
+    /// Bytes per token that all layers keep until the step ends, to roll back their recurrent states after a rejected
+    /// draft.
     pub rollback_bytes: u64,
-    /// Temporary bytes for each token's logits and the draw from them.
+    /// Temporary bytes per token for its logits and for sampling.
     pub logit_bytes: u64,
 }
 
@@ -27,15 +30,15 @@ impl Default for DraftCost {
 }
 
 impl DraftCost {
-    /// Greatest depth after `context` tokens whose step fits `scratch` bytes, and at least the short depth. The step
-    /// keeps a second copy of its row's `state_bytes`.
+    /// Most draft tokens after `context` tokens whose step fits in `scratch` bytes, but at least `short_depth`. The
+    /// step keeps a second copy of the sequence's recurrent states, of `state_bytes`.
     pub fn within_memory(self, prefill: PrefillCost, state_bytes: u64, context: u64, scratch: u64) -> u32 {
         let keys = context + u64::from(MAX_DEPTH);
         let dequantized = prefill.dequantized_bytes(keys, scratch);
         let fits = |depth: &u32| {
             let tokens = u64::from(depth + 1);
             let layer = tokens * (prefill.token_bytes + self.pair_bytes * keys) + dequantized;
-            // A layer's arrays are freed only after those of the next layer, or the logits, are made.
+            // A layer's arrays are freed only after the next layer's, or the logits, are allocated.
             let next = layer.max(tokens * self.logit_bytes);
             state_bytes + tokens * self.rollback_bytes + layer + next <= scratch
         };

@@ -1,48 +1,53 @@
-//! Chooses where drafts come from and how many, from measured times and acceptance: what a wider step costs depends on
-//! model, device and context.
+//! Chooses the source and the number (*depth*) of speculative draft tokens, from measured times and acceptance rates.
+//! The cost of verifying more tokens depends on model, device and context. A *drafter* is an MTP head or a draft model,
+//! and a *plain step* is a decode step without drafts.
 //!
-//! Forecasts can be wrong, so each source also has a credit, counted in plain steps. It gains what the source's drafts
-//! save and [`LOSS_SHARE`] of every step, and pays what they waste. A source without credit does not draft.
+//! Forecasts can be wrong, so each source also has a *credit*, counted in plain steps. The credit grows by the time
+//! that the source's drafts save and by [`LOSS_SHARE`] of every step, and shrinks by the time that they waste. A source
+//! without credit does not draft.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::draft_cost::{DraftCost, MAX_DEPTH};
 
-/// Running sequences beyond which no drafter runs: it drafts for one after the other.
+/// Most running sequences for which an MTP head or draft model is used, since it drafts for one sequence at a time.
 pub const MAX_DRAFTER_SEQUENCES: usize = 2;
-/// Share of the decode time that one source may lose in the long run.
+/// Share of the decode time that one draft source may waste in the long run.
 const LOSS_SHARE: f64 = 0.01;
-/// Greatest debt in steps, so that one stall of the machine does not stop drafts for long.
+/// Most time, in decode steps, that a draft source can owe, so that one stall of the machine does not stop speculation
+/// for long.
 const MAX_DEBT_STEPS: f64 = 8.0;
-/// Greatest credit from savings, in steps. One long draft that fails wastes up to ten, and a few in a row are chance.
+/// Most saved time, in decode steps, that a draft source can bank. One rejected long draft wastes up to ten, and a few
+/// in a row happen by chance.
 const MAX_SAVED_STEPS: f64 = 64.0;
-/// Factor on the usual time of some work beyond which it has stalled, or has loaded its kernels.
+/// A sample beyond this multiple of its usual time is an outlier: the machine stalled, or kernels were loaded.
 const STALL_FACTOR: f64 = 2.0;
-/// Assumed cost of doubling a step's width where that is not measured: low, so that it is tried.
+/// Assumed slowdown from doubling a step's tokens, until that is measured. It is low, so that deeper drafts get tried.
 const ASSUMED_GROWTH: f64 = 1.15;
-/// Assumed time of a drafter for one token, as a share of a plain step.
+/// Assumed time to draft one token, as a share of a decode step without drafts.
 const ASSUMED_DRAFTING_SHARE: f64 = 0.1;
-/// Assumed chance that a drafter's token is accepted, and the number of tokens over which that is averaged.
+/// Acceptance rate of an MTP head or draft model until it is measured. The next constant is the number of tokens over
+/// which the rate is averaged.
 const ASSUMED_ACCEPTANCE: f64 = 0.7;
 const ACCEPTANCE_MEMORY: f64 = 32.0;
-/// Chance below which a drafter does not pay on any device, whatever noisy times say.
+/// Acceptance rate below which an MTP head or draft model pays off on no device, whatever noisy timings suggest.
 const MIN_ACCEPTANCE: f64 = 0.25;
-/// Samples before a time counts. The first of a new shape includes the loading of its kernels.
+/// Samples needed before a timing is trusted. The first step of a new shape includes loading its kernels.
 const MIN_SAMPLES: u32 = 2;
-/// Steps after which a measurement is forgotten, so that drafts that did not pay are tried again.
+/// Steps after which a measurement expires, so that drafts that did not pay off are tried again.
 const MEASUREMENT_LIFETIME_STEPS: u64 = 512;
-/// Steps after which a drafter is timed again.
+/// Steps after which the MTP head or draft model is timed again.
 const DRAFTER_TIMING_INTERVAL_STEPS: u64 = 32;
-/// Contexts below twice this many tokens cost about the same.
+/// Contexts below twice this many tokens cost about the same, and share their timings.
 const SHORT_CONTEXT: u64 = 1024;
 
-/// Number of tokens that are drafted for a row of a model.
+/// How a model's number of draft tokens per sequence is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DraftDepth {
-    /// As many as pay and fit.
+    /// As many as pay off by measurement and fit in memory.
     Measured(DraftCost),
-    /// Whatever they cost, for tests that must not depend on times.
+    /// A fixed number regardless of cost, for tests that must not depend on timing.
     Fixed(u32),
 }
 
@@ -57,20 +62,20 @@ impl DraftDepth {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The n-gram lookup.
+    /// N-gram lookup in the sequence's own tokens.
     Lookup,
     /// An MTP head or a draft model, which the engine runs.
     Drafter,
 }
 
 struct Rules {
-    /// Depths that are compared, beside the device's short depth.
+    /// Draft lengths to compare, in addition to the device's `short_depth`.
     depths: &'static [u32],
-    /// Least expected gain.
+    /// Least expected speed-up for which the source drafts.
     min_gain: f64,
-    /// Credit at first, and at most without savings.
+    /// Initial allowance for wasted time, in decode steps. Only real savings raise the credit above it.
     base_credit: f64,
-    /// Credit from which it drafts again after a debt.
+    /// Credit, in decode steps, at which an exhausted source drafts again.
     resume_credit: f64,
 }
 
@@ -78,9 +83,9 @@ impl Source {
     fn rules(self) -> Rules {
         match self {
             Self::Lookup => Rules {
-                // With the last token, steps are a power of two wide.
+                // With the sequence's own last token, each step then has a power of two of tokens.
                 depths: &[1, 3, 7, 15, MAX_DEPTH],
-                // A single draft also interrupts the pipeline of a GPU for the step after it.
+                // The threshold is higher because even one draft stops the GPU from pipelining the next step.
                 min_gain: 1.15,
                 base_credit: 8.0,
                 resume_credit: 0.0,
@@ -89,27 +94,28 @@ impl Source {
                 depths: &[1, 2, 3, 5, 7],
                 min_gain: 1.05,
                 base_credit: 16.0,
-                // A draft model has to catch up before it gains anything.
+                // After a pause, a draft model must first process the tokens that it missed, which costs time.
                 resume_credit: 8.0,
             },
         }
     }
 }
 
-/// The part that speculation has in a step.
+/// The draft source and the drafting times of one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Drafting {
-    /// The source that pays for the step; `None` for a plain one.
+    /// The draft source that is charged for the step's time; `None` without speculation.
     pub(crate) source: Option<Source>,
-    /// Time in which the drafter caught up with the text.
+    /// Time that the draft model took to process the tokens that it had missed.
     pub catch_up: Duration,
-    /// Whether the engine is to wait for the drafter, and so learn its time. A GPU then idles while the step is built.
+    /// Whether the engine should synchronise after drafting, to measure its time. A GPU then idles while the step is
+    /// built.
     pub wants_time: bool,
-    /// Time in which the drafter drafted, if the engine has waited for it.
+    /// Time spent drafting, if the engine measured it.
     pub took: Option<Duration>,
 }
 
-/// Key of steps that take about equally long without drafts.
+/// Batch size and context bucket. Decode steps with the same load take about equally long without drafts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Load {
     rows: usize,
@@ -122,7 +128,7 @@ impl Load {
     }
 }
 
-/// Drafts of all rows of a step, and the number that is or will probably be accepted.
+/// The number of draft tokens in a step, and how many of them were or probably will be accepted.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Drafts {
     pub(crate) drafted: u32,
@@ -133,16 +139,16 @@ pub(crate) struct Drafts {
 pub(crate) struct Plan {
     pub(crate) source: Source,
     pub(crate) depth: u32,
-    /// Expected tokens a second, relative to plain steps.
+    /// Expected speed-up over decoding without drafts.
     pub(crate) gain: f64,
 }
 
 /// Work that is timed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Work {
-    /// A step of the model with so many drafts.
+    /// A forward pass of the target model with this many draft tokens.
     Step(u32),
-    /// One token of the drafter.
+    /// Drafting one token with the MTP head or draft model.
     Draft,
 }
 
@@ -150,7 +156,7 @@ enum Work {
 struct Timing {
     seconds: f64,
     samples: u32,
-    /// The step of the latest sample.
+    /// The step number of the latest sample.
     step: u64,
 }
 
@@ -165,13 +171,14 @@ struct Credit {
 pub(crate) struct DepthChooser {
     pub(crate) depth: DraftDepth,
     pub(crate) has_drafter: bool,
-    /// Source for which the last step did not queue the next one ahead.
+    /// The draft source expected for the next step. The engine did not queue that step ahead, so this source is charged
+    /// for it.
     pub(crate) expected: Option<Source>,
     steps: u64,
     times: BTreeMap<(Load, Work), Timing>,
-    /// By source.
+    /// Each draft source's allowance for wasted time, indexed by `Source`.
     credits: [Credit; 2],
-    /// Chance that a token of the drafter is accepted, and the step that last measured it.
+    /// Acceptance rate of the MTP head or draft model, and the step number of its last measurement.
     acceptance: (f64, u64),
 }
 
@@ -189,13 +196,13 @@ impl DepthChooser {
         }
     }
 
-    /// Forgets the times, and the credits that follow from them.
+    /// Resets the timings, and the credits that were derived from them.
     pub(crate) fn relearn(&mut self) {
         self.times.clear();
         self.credits = Self::new(self.depth).credits;
     }
 
-    /// Learns from a decode step; `took` includes the drafting.
+    /// Updates timings and credits after a decode step. `took` includes the drafting.
     pub(crate) fn note(&mut self, load: Load, drafting: Drafting, drafts: Drafts, took: Duration) {
         self.steps += 1;
         let of_drafter = self.drafter_time(load, drafting, drafts.drafted);
@@ -212,7 +219,7 @@ impl DepthChooser {
             credit.steps = (credit.steps + share + own).clamp(-MAX_DEBT_STEPS, MAX_SAVED_STEPS);
             credit.is_exhausted = credit.steps < if credit.is_exhausted { rules.resume_credit } else { 0.0 };
         }
-        // A step that waited for drafts in vain is slower than a plain one.
+        // Skip a step that expected drafts but got none: it was not pipelined, so it would distort the baseline.
         if drafts.drafted > 0 || drafting.source.is_none() {
             self.record(load, Work::Step(drafts.drafted), of_model);
         }
@@ -221,21 +228,21 @@ impl DepthChooser {
         }
     }
 
-    /// Whether the drafter's time is unknown or old.
+    /// Whether the time to draft a token is unknown or stale.
     pub(crate) fn wants_drafter_time(&self, load: Load) -> bool {
         self.timing(load, Work::Draft).is_none_or(|timing| {
             timing.samples < MIN_SAMPLES || self.steps - timing.step >= DRAFTER_TIMING_INTERVAL_STEPS
         })
     }
 
-    /// The drafter's part in the time of a step: as measured, or else as usual.
+    /// The part of a step's time spent drafting: measured if available, otherwise estimated from earlier steps.
     fn drafter_time(&self, load: Load, drafting: Drafting, drafted: u32) -> Duration {
         let usual = self.seconds(load, Work::Draft).filter(|_| drafting.source == Some(Source::Drafter));
         drafting.took.unwrap_or_else(|| Duration::from_secs_f64(usual.unwrap_or(0.0)) * drafted)
     }
 
-    /// Time of a step that its source pays for. A stall is not the fault of the drafts, and a debt would stop them for
-    /// hundreds of steps.
+    /// The step time that is charged to the draft source, with outliers capped. A stall is not the drafts' fault, and
+    /// charging it would stop speculation for hundreds of steps.
     fn charged_seconds(
         &self,
         load: Load,
@@ -244,7 +251,7 @@ impl DepthChooser {
         of_model: Duration,
         plain: f64,
     ) -> f64 {
-        // Old and single samples count, so that work which is always slow is excused only once.
+        // Expired and single samples count here, so that consistently slow work passes as an outlier only once.
         let known = |work: Work| self.times.get(&(load, work)).map(|timing| timing.seconds);
         let step = known(Work::Step(drafted)).or_else(|| self.step_seconds(load, drafted));
         let draft = known(Work::Draft).unwrap_or(ASSUMED_DRAFTING_SHARE * plain);
@@ -252,7 +259,8 @@ impl DepthChooser {
         bounded(of_model, step.unwrap_or(plain)) + bounded(of_drafter, f64::from(drafted.max(1)) * draft)
     }
 
-    /// Learns from the drafter's tokens for one row. Those after the first wrong one say nothing.
+    /// Updates the acceptance rate from one sequence's drafts. Drafts after the first rejected one carry no
+    /// information.
     pub(crate) fn note_acceptance(&mut self, drafted: usize, accepted: usize) {
         for nth in 0..drafted.min(accepted + 1) {
             let (chance, seen) = (self.acceptance(), f64::from(u8::from(nth < accepted)));
@@ -265,7 +273,7 @@ impl DepthChooser {
         if self.is_recent(step) { chance } else { ASSUMED_ACCEPTANCE }
     }
 
-    /// Expected number of accepted tokens, of `depth` from the drafter.
+    /// Expected number of accepted tokens among `depth` drafts of the MTP head or draft model.
     pub(crate) fn expected_of_drafter(&self, depth: u32) -> f64 {
         (1..=depth as i32).map(|nth| self.acceptance().powi(nth)).sum()
     }
@@ -284,7 +292,7 @@ impl DepthChooser {
         let seconds = match known {
             None => seen,
             Some(known) if known.samples < MIN_SAMPLES => known.seconds.min(seen),
-            // A step is slow by accident more often than fast.
+            // Slow outliers are more common than fast ones, so the average rises more slowly than it falls.
             Some(Timing { seconds, .. }) if seen > seconds => {
                 (3.0 * seconds + seen.min(STALL_FACTOR * seconds)) / 4.0
             }
@@ -305,7 +313,7 @@ impl DepthChooser {
         (timing.samples >= MIN_SAMPLES).then_some(timing.seconds)
     }
 
-    /// Time of a step with drafts: measured, or assumed from the next narrower one that is.
+    /// Time of a step with this many draft tokens: measured, or extrapolated from the nearest measured step with fewer.
     fn step_seconds(&self, load: Load, drafted: u32) -> Option<f64> {
         let width = |drafted: u32| load.rows as f64 + f64::from(drafted);
         (0..=drafted).rev().find_map(|narrower| {
@@ -314,7 +322,8 @@ impl DepthChooser {
         })
     }
 
-    /// The depth up to `most` with the most expected tokens a second, if that pays and plain steps are measured.
+    /// The draft length up to `most` with the highest expected throughput. `None` if no length pays off, or steps
+    /// without drafts are not measured yet.
     pub(crate) fn choose(
         &self,
         load: Load,
@@ -349,7 +358,8 @@ impl DepthChooser {
 mod tests {
     use super::*;
 
-    /// The depths of `steps` steps of one row, whose drafts continue with this chance and take `ms` by depth.
+    /// Simulates `steps` decode steps of one sequence, and returns each one's draft length. `chance` is the acceptance
+    /// rate, and `ms` gives a step's time from its draft length.
     fn depths(limit: u32, chance: f64, steps: usize, ms: impl Fn(u32) -> u64) -> Vec<u32> {
         depths_on(DraftCost::default(), limit, chance, steps, ms)
     }

@@ -1,66 +1,72 @@
-//! The part of a large vocabulary from which an MTP head drafts.
+//! Selects the subset of a large vocabulary from which an MTP head drafts, to make its output layer cheaper.
 //!
 //! Tokenizers keep each script in ranges of ids, with its frequent tokens first. So a text predicts its next tokens in
-//! two ways: it repeats its own, and new ones lie near those that were new lately. A token outside the part only costs
-//! a draft, because the model checks drafts against its whole vocabulary.
+//! two ways: it repeats its own, and new ones have ids near those that were recently new. A token outside the subset
+//! only costs a rejected draft, because the model verifies drafts against its whole vocabulary.
+//!
+//! A *page* is a run of consecutive token ids, and a *band* is a run of pages. The *tail* is the range of high ids that
+//! holds the rarer languages.
 
 #[cfg(test)]
 mod tests;
 
-/// Tokens of a page. A threadgroup of Metal's matrix-vector products computes as many rows.
+/// Consecutive token ids in a page, the unit of selection. A threadgroup of Metal's matrix-vector product computes this
+/// many rows.
 const PAGE_TOKENS: u32 = 8;
-/// 73,728 tokens, or 29.7 % of Qwen3.5's 248,320.
+/// Size of the draft vocabulary in pages: 73,728 tokens, or 29.7 % of Qwen3.5's 248,320.
 const KEPT_PAGES: usize = 9216;
-/// Smaller vocabularies stay whole. Of Qwen3-Next's 151,936 tokens half would be saved, and its common Chinese tokens
-/// lie among the English ones, so up to 8 % of a Chinese text would be missed.
+/// Smaller vocabularies are not reduced. Qwen3-Next's 151,936 tokens would only be halved, and up to 8 % of a Chinese
+/// text would be missed, because its common Chinese tokens lie among the English ones.
 const MIN_PAGES: usize = 3 * KEPT_PAGES;
-/// The last pages are always kept: Qwen has its special and tool-call tokens there.
+/// This many pages at the end of the vocabulary are always kept: Qwen has its special and tool-call tokens there.
 const SPECIAL_PAGES: usize = 64;
-/// Latest tokens of a text that count, which bounds the time of a choice.
+/// Only this many of a text's latest tokens are examined, which bounds the time of a selection.
 const WINDOW_TOKENS: usize = 32_768;
-/// Pages that are kept because the text has used them, the latest first.
+/// Most pages that are kept because the text has used their tokens. The most recently used come first.
 const MAX_USED_PAGES: usize = KEPT_PAGES / 2;
-/// Pages of a band, the unit in which unused pages are rated.
+/// Consecutive pages in a band. Pages that the text has not used are scored band by band.
 const BAND_PAGES: usize = 128;
-/// Bands on each side that share in a band's evidence.
+/// Neighbouring bands on each side over which a band's score is smoothed.
 const SMOOTHING_BANDS: usize = 4;
-/// Age in tokens at which a page's evidence has fallen to a quarter, so that a change of language is followed soon.
+/// Age in tokens at which a used page's weight has decayed to a quarter, so that the selection soon follows a change of
+/// language.
 const DECAY_TOKENS: f32 = 256.0;
-/// Score of the first band without evidence. It falls by Zipf's law.
+/// Prior score of the first band of token ids. The prior of later bands falls by Zipf's law.
 const PRIOR: f32 = 0.1;
-/// First page of the tail. Qwen3.5 has the languages other than English and Chinese there, each scattered over more
-/// pages than are kept, which would miss 5 % and more of their tokens.
+/// First page of the vocabulary's tail, where Qwen3.5 has the languages other than English and Chinese. Each is
+/// scattered over more pages than are kept, so a subset would miss 5 % or more of its tokens.
 const TAIL_PAGE: usize = 2 * KEPT_PAGES;
-/// A text drafts from the whole vocabulary while this many of its [`RECENT_TOKENS`] lie in the tail. Counting missed
-/// tokens instead does not tell these languages from Chinese or code.
+/// A text drafts from the whole vocabulary while this many of its [`RECENT_TOKENS`] are at or beyond `TAIL_PAGE`.
+/// Counting missed tokens instead would not tell those languages from Chinese or code.
 const MIN_TAIL_TOKENS: usize = 8;
 const RECENT_TOKENS: usize = 256;
 
-/// The pages of the output layer that drafts read. Page `p` has the tokens from `p * PAGE_TOKENS` on.
+/// The subset of the output layer used for drafting, as pages of consecutive token ids. Page `p` starts at token `p *
+/// PAGE_TOKENS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DraftVocabulary {
     pages: Vec<u32>,
 }
 
-/// A page that a text has used.
+/// A page of token ids that occurs in the text.
 struct UsedPage {
     page: usize,
-    /// Tokens since its last use.
+    /// Tokens since the page's last use.
     age: usize,
     uses: u32,
 }
 
 impl DraftVocabulary {
-    /// Tokens of a page.
+    /// Consecutive token ids in a page.
     pub const PAGE_TOKENS: u32 = PAGE_TOKENS;
 
-    /// Chooses the pages for the tokens after a text; `None` for a vocabulary or a text that needs all of them.
+    /// Selects the draft vocabulary for continuing a text; `None` if the whole vocabulary should be used.
     pub fn after(prompt: &[u32], answer: &[u32], vocab: u32) -> Option<Self> {
         let count = (vocab / PAGE_TOKENS) as usize;
         if count < MIN_PAGES || !vocab.is_multiple_of(PAGE_TOKENS) {
             return None;
         }
-        // Image ids lie beyond every vocabulary.
+        // Skip the placeholder ids of images, which lie beyond every vocabulary.
         let latest = prompt.iter().chain(answer).rev().take(WINDOW_TOKENS);
         let latest = latest.copied().filter(|token| *token < vocab);
         if is_in_tail(latest.clone(), count) {
@@ -78,30 +84,30 @@ impl DraftVocabulary {
         Some(Self { pages })
     }
 
-    /// In ascending order.
+    /// The selected pages, in ascending order.
     pub fn pages(&self) -> &[u32] {
         &self.pages
     }
 
-    /// The tokens of the pages, in ascending order.
+    /// The selected token ids, in ascending order.
     pub fn tokens(&self) -> impl Iterator<Item = u32> {
         self.pages.iter().flat_map(|page| page * PAGE_TOKENS..(page + 1) * PAGE_TOKENS)
     }
 
-    /// Whether a draft can be this token.
+    /// Whether this token can be drafted.
     pub fn contains(&self, token: u32) -> bool {
         self.pages.binary_search(&(token / PAGE_TOKENS)).is_ok()
     }
 }
 
-/// Whether a text, the latest token first, is in a language of the tail.
+/// Whether a text, given latest token first, is in one of the languages whose ids start at `TAIL_PAGE`.
 fn is_in_tail(tokens: impl Iterator<Item = u32>, count: usize) -> bool {
     let tail = TAIL_PAGE..count - SPECIAL_PAGES;
     let pages = tokens.take(RECENT_TOKENS).map(|token| (token / PAGE_TOKENS) as usize);
     pages.filter(|page| tail.contains(page)).count() >= MIN_TAIL_TOKENS
 }
 
-/// The pages of some tokens; both have the latest first.
+/// The vocabulary pages that these tokens use. Input and output both have the latest first.
 fn used_pages(tokens: impl Iterator<Item = u32>, count: usize) -> Vec<UsedPage> {
     let (mut uses, mut last_uses) = (vec![0; count], Vec::new());
     for (age, token) in tokens.enumerate() {
@@ -115,8 +121,8 @@ fn used_pages(tokens: impl Iterator<Item = u32>, count: usize) -> Vec<UsedPage> 
     last_uses.into_iter().map(used).collect()
 }
 
-/// All bands, by their chance to have the next new token. As in Good-Turing estimates, rarely used pages are the
-/// evidence for unused ones.
+/// All bands of token ids, the likeliest to contain the next unseen token first. As in Good-Turing estimation, rarely
+/// used pages are the evidence for unused ones.
 fn ranked_bands(used: &[UsedPage], count: usize) -> Vec<usize> {
     let bands = count.div_ceil(BAND_PAGES);
     let mut evidence = vec![0.0; bands];

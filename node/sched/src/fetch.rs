@@ -1,45 +1,53 @@
-//! Decides whether KV is fetched from other nodes or prefilled.
+//! Decides whether to keep waiting for KV from other nodes, or to prefill locally.
+//!
+//! The KV comes from another node's cache, or from *stages*: other engines that each prefill a range of layers. A
+//! *tail* is a snapshot of the recurrent states and sliding windows at one position.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::kv_cache::BLOCK_TOKENS;
 
-/// Fewest missing tokens for which another node is asked. Fewer are prefilled while a connection is made.
+/// Fewest missing tokens that are worth fetching from another node. Fewer are prefilled in the time that it takes to
+/// connect.
 pub const MIN_FETCHED_TOKENS: u32 = BLOCK_TOKENS;
-/// Bounds of the wait for the source's offer. It includes a permit, a connection and a step of the source.
+/// Bounds of the wait for the source node's first reply. The wait covers the coordinator's permission, connecting, and
+/// one step of the source.
 const MIN_OFFER_WAIT: Duration = Duration::from_secs(5);
 const MAX_OFFER_WAIT: Duration = Duration::from_secs(10);
-/// Time before the rate counts, in which a connection reaches its speed.
+/// Time before the transfer rate is judged, so that the connection can reach its speed.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Time without a byte after which the source counts as lost.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
-/// Distance of the tails that stages send, which bounds what a failure loses. A row's periodic checkpoints lie there too.
+/// Tokens between the state snapshots (tails) that pipeline stages send, which bounds the work that a failure loses. It
+/// matches the interval of periodic checkpoints.
 const STAGE_TAIL_INTERVAL: u32 = 8192;
-/// Time by which stages may always lag behind a prefill: for their start, their connections and an editor's request.
+/// Time by which a pipelined prefill may always lag behind a local one, to allow for start-up, connecting and an
+/// interactive request on a stage's node.
 const STAGE_GRACE: Duration = Duration::from_secs(15);
-/// They may also lag by the prefill of this many tokens, since a block passes all stages before it arrives.
+/// A pipelined prefill may also lag by the prefill time of this many tokens, since a KV block passes through all stages
+/// before it arrives.
 const STAGE_LAG_TOKENS: u32 = 8 * BLOCK_TOKENS;
 
-/// A fetch that waits for the source.
+/// The progress of a KV fetch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchProgress {
-    /// Bytes that the source has offered; `None` before its offer.
+    /// Bytes that the source has announced; `None` before its first reply.
     pub offered: Option<u64>,
     pub received: u64,
-    /// Time since the offer.
+    /// Time since the source's first reply.
     pub elapsed: Duration,
-    /// Time since the last byte, or since the request.
+    /// Time since the last byte arrived, or since the request if none has.
     pub silence: Duration,
-    /// Time to prefill the tokens that the fetch would still save. With states or windows, these are all since the last
-    /// tail.
+    /// Time to prefill locally what the fetch would still provide. With recurrent states or sliding windows, that is
+    /// everything after the last received state snapshot.
     pub prefill: Duration,
-    /// Number of this engine's fetches. They share the link, as their prefills would share the device.
+    /// Number of this engine's concurrent fetches. They share the link, as their prefills would share the device.
     pub fetches: u32,
 }
 
 impl FetchProgress {
-    /// Whether the rest is expected sooner than its prefill would end.
+    /// Whether finishing the fetch is expected to be faster than prefilling the rest.
     pub fn should_continue(&self) -> bool {
         let Some(offered) = self.offered else {
             return self.silence < self.prefill.clamp(MIN_OFFER_WAIT, MAX_OFFER_WAIT);
@@ -51,8 +59,8 @@ impl FetchProgress {
     }
 }
 
-/// Ascending lengths of the prefixes that a row asks of stages, if it lacks these tokens. A model with states or windows
-/// can be continued only from them.
+/// The ascending positions at which pipeline stages should send state snapshots, for a sequence that lacks these
+/// tokens. A model with recurrent states or sliding windows can resume only from a snapshot.
 pub fn stage_ends(lacking: Range<u32>, needs_tail: bool, checkpoints: &[u32]) -> Vec<u32> {
     let periodic = (0..lacking.end).step_by(STAGE_TAIL_INTERVAL as usize);
     let mut ends: Vec<u32> = periodic.chain(checkpoints.iter().copied()).collect();
@@ -63,16 +71,17 @@ pub fn stage_ends(lacking: Range<u32>, needs_tail: bool, checkpoints: &[u32]) ->
     ends
 }
 
-/// Time at which the stages of a shared prefill are given up, unless their next block has arrived.
+/// Deadline for the next KV block of a pipelined prefill. When it passes, this engine prefills locally.
 ///
-/// Each block adds the time of its own prefill, so stages that are slower than one engine run out of time. Their lead is
-/// capped, so that a stall late in a long prompt is noticed too. `prefill_time` is that of this engine alone.
+/// Each block extends the deadline by its local prefill time (`prefill_time`), so a pipeline that is slower than one
+/// engine runs out of time. The accumulated slack is capped, so that a stall late in a long prompt is noticed too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StageDeadline {
     began: Duration,
-    /// `None` until the first block, since an engine that has just loaded the model learns its speed meanwhile.
+    /// The deadline; `None` until the first block, since an engine that has just loaded the model is still measuring
+    /// its speed.
     at: Option<Duration>,
-    /// Position up to which blocks are there.
+    /// Position up to which KV blocks have arrived.
     arrived: u32,
     end: u32,
 }
@@ -82,7 +91,7 @@ impl StageDeadline {
         Self { began: now, at: None, arrived: lacking.start, end: lacking.end }
     }
 
-    /// Notes the block that ends at `arrived`. A prefill would start at `reached`.
+    /// Extends the deadline for the KV block that ends at `arrived`. A local prefill would have to start at `reached`.
     pub fn note_block(
         &mut self,
         arrived: u32,
@@ -100,7 +109,7 @@ impl StageDeadline {
     }
 
     fn due(&self, prefill_time: impl Fn(Range<u32>) -> Duration) -> Duration {
-        // Stages start at the first token, whatever the row has.
+        // The pipeline always starts at the first token, even if this engine has a prefix cached.
         self.at.unwrap_or_else(|| self.began + self.max_wait(0, prefill_time))
     }
 
@@ -120,7 +129,8 @@ mod tests {
         assert_eq!(stage_ends(300..20_000, false, &checkpoints), [20_000]);
     }
 
-    /// Number of the block for which stages are given up, of 200 that take one engine 4 s each.
+    /// The index of the KV block at which the pipeline misses its deadline, among 200 blocks that each take 4 s to
+    /// prefill locally.
     fn given_up_at(cached_blocks: u32, seconds_for_block: impl Fn(u32) -> u64) -> Option<u32> {
         let prefill_time = |tokens: Range<u32>| Duration::from_secs(tokens.len() as u64) / 128;
         let (lacking, mut now) = (cached_blocks * BLOCK_TOKENS..200 * BLOCK_TOKENS, Duration::ZERO);
@@ -141,7 +151,7 @@ mod tests {
     #[test]
     fn stages_are_kept_while_they_beat_one_engine() {
         assert_eq!(given_up_at(0, |_| 3), None);
-        // The first block that the row lacks takes minutes.
+        // With 60 blocks cached, the first missing block takes minutes to arrive.
         assert_eq!(given_up_at(60, |_| 3), None);
         assert_eq!(given_up_at(0, |block| if block == 100 { 40 } else { 1 }), None);
     }
@@ -162,7 +172,7 @@ mod tests {
         assert_eq!(given_up_at(0, |block| if block == 100 { 50 } else { 1 }), Some(100));
     }
 
-    /// 3.4 GB instead of 223 s of prefill: 50,000 tokens of a 27B model.
+    /// The progress of fetching 3.4 GB instead of prefilling for 223 s: 50,000 tokens of a 27B model.
     fn after(seconds: u64, megabytes_per_second: u64) -> FetchProgress {
         FetchProgress {
             offered: Some(3_400_000_000),
@@ -178,7 +188,7 @@ mod tests {
     fn a_fetch_continues_while_it_beats_prefill() {
         let continues = |(seconds, rate)| after(seconds, rate).should_continue();
         assert_eq!([(5, 110), (5, 16), (5, 14), (5, 0)].map(continues), [true, true, false, false]);
-        // The rate is not known yet; and little is left.
+        // The first fetch is still warming up, and the second is nearly done.
         assert_eq!([(2, 0), (300, 10)].map(continues), [true, true]);
         let shared = FetchProgress { fetches: 2, ..after(5, 14) };
         assert!(shared.should_continue());

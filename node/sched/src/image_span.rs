@@ -1,4 +1,4 @@
-//! The places of images in a prompt, and the positions at which its KV may end.
+//! The positions of images in a prompt, and where the prompt may be split around them.
 
 use pomona_common::request::PromptImage;
 use pomona_common::vision::{MIN_IMAGE_TOKENS, is_image_id};
@@ -8,13 +8,14 @@ use pomona_common::vision::{MIN_IMAGE_TOKENS, is_image_id};
 pub struct ImageSpan {
     pub start: u32,
     pub end: u32,
-    /// No step, checkpoint or reused prefix ends between `start` and this position. It is `end` if the image's tokens
-    /// see each other.
+    /// No step, checkpoint or reused prefix may end between `start` and this position. It equals `end` if the image's
+    /// tokens attend to each other bidirectionally.
     pub unsplit_end: u32,
 }
 
 impl ImageSpan {
-    /// Keeps the first ids together: fewer have too few bits to tell two images apart.
+    /// Makes the image's first token ids unsplittable. They encode its hash, and fewer of them could not tell two
+    /// images apart.
     pub(crate) fn of(image: &PromptImage, prompt: &[u32]) -> Self {
         let is_id = |at: &u32| prompt.get(*at as usize).is_some_and(|token| is_image_id(*token));
         let mut ids = (image.start..image.end.min(prompt.len() as u32)).filter(is_id);
@@ -23,13 +24,13 @@ impl ImageSpan {
     }
 }
 
-/// The image that forbids an end at `position`, of these ascending ones.
+/// The image that forbids splitting the prompt at `position`, if any. `images` are in ascending order.
 pub(crate) fn split_by(images: &[ImageSpan], position: u32) -> Option<&ImageSpan> {
     let begun = images.partition_point(|image| image.start < position);
     images[..begun].last().filter(|image| position < image.unsplit_end)
 }
 
-/// The last position up to `position` at which KV may end.
+/// The last position up to `position` at which the prompt may be split without cutting into an image.
 pub(crate) fn end_before(images: &[ImageSpan], position: u32) -> u32 {
     split_by(images, position).map_or(position, |image| image.start)
 }

@@ -1,17 +1,26 @@
-//! All KV rows of an engine under one budget: those of running sequences, and those that are cached for later prompts.
+//! All KV of an engine under one budget: that of running sequences, and that which is cached for later prompts.
 //!
-//! Short rows run in shared slabs, and are copied in and out; `groups.rs` has those with recurrent states.
-//! A long row has a slab of its own: it stays as the cache
-//! entry when its answer ends, and the next turn takes it back. Any row, running or not, is a source of prefixes for
-//! prompts with the same model and salt. Recurrent states and sliding windows go back to checkpoints only.
+//! | term | meaning |
+//! |---|---|
+//! | row | The contiguous KV buffer of one sequence. A *long* row has more than `MAX_SHARED_CAPACITY` tokens. |
+//! | slab | One allocation with one or more rows of equal capacity. |
+//! | checkpoint | A snapshot of a row's recurrent states and sliding windows, which cannot simply be truncated. |
+//! | salt | A key that isolates the prefixes of different tenants. |
+//! | reserve | The part of the budget that is set aside for the vision tower. |
+//! | warm, cold | A cached row before and after its expiry. |
+//! | protected | A cached row that a user would miss; see `overflow.rs`. |
+//!
+//! Short rows run in shared slabs, and are copied in and out; `groups.rs` has those with recurrent states. A long row
+//! has a slab of its own: it stays as the cache entry when its sequence ends, and the conversation's next turn takes it
+//! over. Any row, running or not, is a source of prefixes for prompts with the same model and salt.
 
 mod checkpoints;
 mod disk;
 mod eviction;
 mod groups;
+mod overflow;
 mod placement;
 mod row;
-mod spare;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -28,50 +37,52 @@ pub(crate) use placement::{Placement, Prompt, RowOwner};
 use row::Row;
 pub(crate) use row::common_prefix;
 
-/// Longest row of a shared slab, in tokens.
+/// Most tokens in a KV row that shares its allocation (slab) with other rows.
 pub(crate) const MAX_SHARED_CAPACITY: u32 = 4096;
-/// Long rows hold a multiple of this many tokens. Growing copies the row, layer by layer.
+/// The capacity of a long KV row is a multiple of this many tokens, since growing copies the row, layer by layer.
 const LONG_CAPACITY_STEP: u32 = 2048;
-/// Divisor of the budget that running long rows leave to short ones, so that an editor finds memory beside agents.
+/// Long KV rows leave the budget divided by this to short ones, so that an editor's request finds memory beside agents'
+/// long contexts.
 const SHORT_RESERVE_DIVISOR: u64 = 16;
-/// Shortest prefix worth a copy: below it the copy costs as much as the tokens.
+/// Shortest cached prefix that is worth reusing. Below it, copying the KV costs as much as recomputing it.
 pub(crate) const MIN_PREFIX_TOKENS: u32 = 16;
-/// The same for recurrent states and checkpoints, which take many megabytes.
+/// Shortest prefix that is worth caching with recurrent states or a checkpoint, which take many megabytes.
 const MIN_STATE_TOKENS: u32 = 256;
-/// The same where other prompts are known to share the prefix, so that one checkpoint serves them all.
+/// Shortest prefix that is worth a checkpoint if other prompts are known to share it, since one checkpoint serves them
+/// all.
 pub(crate) const MIN_BRANCH_TOKENS: u32 = 32;
-/// Spare rows of a mostly idle slab are freed at once beyond this size.
-const MAX_SPARE_BYTES: u64 = 512 << 20;
+/// The unused rows of a mostly empty slab are freed at once if they exceed this size.
+const MAX_UNUSED_BYTES: u64 = 512 << 20;
 
-/// Size of the row that a sequence gets.
+/// Size of the KV row that a sequence gets.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RowSize {
     capacity: u32,
     pub(crate) bytes: u64,
     pub(crate) is_own: bool,
-    /// Bytes that the vision tower needs beside it.
+    /// Bytes that the vision tower needs in addition to the row.
     pub(crate) reserve: u64,
 }
 
 impl RowSize {
-    /// That of a stage whose layers have this cost. It never grows.
+    /// Size of the KV row of a pipeline stage whose layers have this cost. Such a row never grows.
     pub(crate) fn of_stage(cost: RowCost, tokens: u32) -> Self {
         let capacity = tokens.next_multiple_of(CAPACITY_STEP);
         Self { capacity, bytes: cost.of(capacity.into()), is_own: true, reserve: 0 }
     }
 
-    /// Bytes that the row takes on top while it moves to another slab.
+    /// Extra bytes that the row needs while it is copied out of a shared slab.
     pub(crate) fn copy_bytes(self) -> u64 {
         if self.is_own { 0 } else { self.bytes }
     }
 }
 
-/// Bytes of some running rows.
+/// Total bytes of a set of running KV rows.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
     all: u64,
     own: u64,
-    /// The largest reserve that one of them needs.
+    /// The most memory that the vision tower needs for any of the rows.
     reserve: u64,
 }
 
@@ -88,34 +99,35 @@ impl FromIterator<RowSize> for Usage {
 #[derive(Debug, Clone)]
 struct Model {
     cost: RowCost,
-    /// Its [`usable_context`] under the current budget.
+    /// The model's [`usable_context`] under the current budget.
     longest: u32,
-    /// Salts and first tokens of recent prompts, to find prefixes that they share.
+    /// Cache salts and first tokens of recent prompts, used to detect shared prefixes.
     history: VecDeque<(u64, Vec<u32>)>,
 }
 
-/// Invariant: nothing is allocated beyond the budget. Times are since an origin of the caller's choice, monotonic.
+/// The KV rows and checkpoints of all models. Invariant: nothing is allocated beyond the budget. Times are monotonic,
+/// from an origin of the caller's choice.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KvCache {
-    /// Bytes for rows and checkpoints: the total without the reserve.
+    /// Bytes for rows and checkpoints: `total` minus `reserve`.
     budget: u64,
     total: u64,
-    /// Bytes that are lent to the vision tower.
+    /// Bytes that are reserved for the vision tower.
     reserve: u64,
     pool: KvPool,
     models: BTreeMap<ModelName, Model>,
     rows: BTreeMap<RowId, Row>,
     last_row: RowId,
-    /// Whether the system needs memory back.
+    /// Whether the system is under memory pressure.
     is_under_pressure: bool,
 }
 
-/// Tokens of prompt and answer that one sequence can hold under a KV budget, in bytes.
+/// Most tokens of prompt and output that one sequence can hold under a KV budget of this many bytes.
 pub fn usable_context(cost: RowCost, budget: u64) -> u32 {
     cost.longest(long_limit(budget))
 }
 
-/// The smallest KV budget that gives a sequence this many tokens, in bytes.
+/// The smallest KV budget, in bytes, that lets one sequence hold this many tokens.
 pub fn budget_for_context(cost: RowCost, tokens: u32) -> u64 {
     let row = cost.of(tokens.next_multiple_of(CAPACITY_STEP).into());
     row + row.div_ceil(SHORT_RESERVE_DIVISOR - 1)
@@ -126,7 +138,7 @@ fn long_limit(budget: u64) -> u64 {
 }
 
 impl KvCache {
-    /// Changes the budget. Running rows stay; nothing new fits until they are under it.
+    /// Changes the budget. Running sequences keep their KV, and nothing new fits until they are within the budget.
     pub(crate) fn set_budget(&mut self, budget: u64, now: Duration) {
         self.total = budget;
         for model in self.models.values_mut() {
@@ -150,7 +162,7 @@ impl KvCache {
         self.models.insert(model, Model { cost, longest, history });
     }
 
-    /// Forgets a model with all its rows.
+    /// Removes a model and frees all its KV.
     pub(crate) fn remove_model(&mut self, model: &ModelName) {
         let rows = self.rows.iter().filter(|(_, row)| row.model == *model);
         for id in rows.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -164,18 +176,19 @@ impl KvCache {
         self.models.get(model).map_or(1.into(), |model| model.cost)
     }
 
-    /// Tokens in the longest row of a model that the budget holds.
+    /// Most tokens that one sequence of a model can hold within the budget.
     pub(crate) fn longest(&self, model: &ModelName) -> u32 {
         self.models.get(model).map_or(0, |model| model.longest)
     }
 
-    /// Tokens in the longest row of a model that surely fits beside a reserve, however it is rounded.
+    /// Most tokens that one sequence can hold beside `reserve` bytes for the vision tower, rounded down so that its row
+    /// surely fits.
     pub(crate) fn longest_beside(&self, model: &ModelName, reserve: u64) -> u32 {
         let longest = usable_context(self.cost(model), self.total.saturating_sub(reserve));
         longest / LONG_CAPACITY_STEP * LONG_CAPACITY_STEP
     }
 
-    /// Bytes of all slabs and checkpoints.
+    /// Allocated bytes of all KV rows and checkpoints.
     pub(crate) fn allocated(&self) -> u64 {
         self.pool.allocated()
     }
@@ -196,7 +209,8 @@ impl KvCache {
         self.rows[&row].size()
     }
 
-    /// Size of a row for this many tokens, which are within the usable context, beside a reserve of this size.
+    /// Size of a KV row for this many tokens, with `reserve` bytes set aside for the vision tower. The tokens must be
+    /// within the usable context.
     pub(crate) fn size_for(&self, model: &ModelName, tokens: u32, reserve: u64) -> RowSize {
         let cost = self.cost(model);
         let size =
@@ -205,7 +219,7 @@ impl KvCache {
             let longest = self.longest(model).max(tokens);
             return size(tokens.next_multiple_of(LONG_CAPACITY_STEP).min(longest), true);
         }
-        // A shared row needs room for the copy that keeps it.
+        // Caching a row from a shared slab takes a copy, so only rows that are small for the budget go there.
         let shared = size(tokens.next_power_of_two().max(CAPACITY_STEP), false);
         match shared.bytes <= self.total.saturating_sub(reserve) / 4 {
             true => shared,
@@ -213,19 +227,19 @@ impl KvCache {
         }
     }
 
-    /// Whether rows of these sizes can run together beside a reserve, after everything cached is evicted.
+    /// Whether these KV rows fit together with `reserve` bytes for the vision tower, once everything cached is evicted.
     pub(crate) fn holds_beside(&self, usage: Usage, reserve: u64) -> bool {
         let budget = self.total.saturating_sub(reserve.max(usage.reserve));
         usage.all <= budget && usage.own <= long_limit(budget)
     }
 
-    /// Bytes of the rows of running sequences.
+    /// Bytes of the KV rows of running sequences.
     pub(crate) fn running_bytes(&self) -> u64 {
         let running = self.rows.values().filter(|row| row.is_running);
         running.map(|row| row.size().bytes).sum()
     }
 
-    /// Records that a running row now holds these tokens, which continue those that it had.
+    /// Records that a running row now holds the KV of `tokens`, which must extend its previous tokens.
     pub(crate) fn advance(&mut self, id: RowId, tokens: &[u32]) {
         if let Some(row) = self.rows.get_mut(&id) {
             let new = &tokens[row.tokens.len()..];
@@ -234,8 +248,9 @@ impl KvCache {
         }
     }
 
-    /// Records a step of `len` tokens that only some layers have computed. The engine writes the states of a chunk after
-    /// its last layer, and those of a single token at once.
+    /// Records an abandoned step of `len` tokens that only some layers have computed. Recurrent states stay valid after
+    /// a prefill chunk, which writes them after its last layer, but not after a single token, which writes them at
+    /// once.
     pub(crate) fn abandon_step(&mut self, id: RowId, len: u32) {
         if let Some(row) = self.rows.get_mut(&id) {
             row.note_write(len);
@@ -243,7 +258,7 @@ impl KvCache {
         }
     }
 
-    /// Caches the row of a sequence that ends or waits, if it is worth its memory.
+    /// Moves the KV row of a finished or preempted sequence into the prefix cache, if it is worth its memory.
     pub(crate) fn keep(&mut self, id: RowId, now: Duration) {
         let Some(row) = self.rows.get_mut(&id) else {
             return;
@@ -264,7 +279,8 @@ impl KvCache {
         self.limit_cached(now);
     }
 
-    /// Moves a row from its shared slab to one of its own, unless another row has its tokens or memory is short.
+    /// Moves a KV row out of its shared slab for caching. Returns `false` if another cached row has its tokens, or
+    /// memory is short.
     fn copy_out(&mut self, id: RowId, now: Duration) -> bool {
         let row = &self.rows[&id];
         let (model, cost, from, tokens) = (row.model.clone(), row.cost, row.slot, row.len());
@@ -286,7 +302,7 @@ impl KvCache {
         true
     }
 
-    /// Frees a row with its checkpoints.
+    /// Frees a KV row and its checkpoints.
     pub(crate) fn remove(&mut self, id: RowId) {
         let Some(row) = self.rows.remove(&id) else {
             return;
@@ -303,7 +319,7 @@ impl KvCache {
         }
         match slot.slab {
             SlabId::Shared(_) => {
-                self.pool.shrink(25, MAX_SPARE_BYTES);
+                self.pool.shrink(25, MAX_UNUSED_BYTES);
             }
             SlabId::Group(_) => {
                 let (_, used) = self.pool.rows(model, slot.slab);
@@ -317,7 +333,7 @@ impl KvCache {
         self.rows.entry(id).and_modify(|row| row.slot = slot);
     }
 
-    /// Changes the capacity of a row with a slab of its own.
+    /// Changes the capacity of a KV row that has its own slab.
     fn resize(&mut self, id: RowId, capacity: u32) {
         if let Some(row) = self.rows.get_mut(&id).filter(|row| row.slot.capacity != capacity) {
             self.pool.resize(&row.model, row.slot.slab, 1, capacity, row.cost);
@@ -325,7 +341,8 @@ impl KvCache {
         }
     }
 
-    /// Truncates a row to a length that is [reusable](Row::reusable), through a checkpoint where it needs one.
+    /// Truncates a KV row to a [reusable](Row::reusable) length, restoring a checkpoint if its states or windows need
+    /// one.
     fn rewind(&mut self, id: RowId, len: u32) {
         let Some(row) = self.rows.get_mut(&id) else {
             return;

@@ -1,4 +1,5 @@
-//! Slabs of KV rows. The pool keeps the books; the engine carries out [`KvOp`]s in order and holds the memory.
+//! Allocates KV rows within slabs, the arrays that hold one or more rows. The pool only does the accounting: the engine
+//! owns the memory, and executes the pool's [`KvOp`]s in order.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +7,29 @@ use pomona_common::ModelName;
 
 use crate::row_cost::RowCost;
 
-/// Number of a row, never reused within one engine.
+/// Identifies a KV row, the KV buffer of one sequence. Never reused within one engine.
 pub(crate) type RowId = u64;
-/// Number of a checkpoint, never reused within one engine.
+/// Identifies a checkpoint of recurrent states and sliding windows. Never reused within one engine.
 pub type CheckpointId = u64;
 
-/// Identifies the arrays that hold one or more rows of a model.
+/// Identifies a slab: the arrays that hold one or more KV rows of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlabId {
-    /// Running rows of this capacity, which attend together.
+    /// The running rows with this capacity, whose attention is computed in one batch.
     Shared(u32),
-    /// Running short rows with recurrent states that take part in the same steps, named after the first of them.
+    /// Running short rows with recurrent states that run in the same steps. The id is that of the first row.
     Group(RowId),
-    /// One long or cached row.
+    /// A slab for a single long or cached row.
     Own(RowId),
 }
 
-/// A row of a slab.
+/// The location of a KV row within a slab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KvSlot {
     pub slab: SlabId,
-    /// Tokens a row of this slab holds.
+    /// Tokens that each row of this slab can hold.
     pub capacity: u32,
-    /// Index of the row.
+    /// Index of the row within the slab.
     pub row: u32,
 }
 
@@ -42,25 +43,25 @@ impl KvSlot {
 /// A change of one model's KV memory, to be carried out in order before the next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KvOp {
-    /// Give a slab this shape, keeping the contents that fit; no rows frees it. New parts are zero.
+    /// Resize a slab, keeping the contents that fit and zeroing new parts. Zero rows frees the slab.
     Resize {
         slab: SlabId,
         rows: u32,
         capacity: u32,
     },
-    /// Copy the KV of a row's first tokens, with its windows and states, over another row.
+    /// Copy the KV of a row's first tokens, with its sliding windows and recurrent states, into another row.
     Copy {
         from: KvSlot,
         to: KvSlot,
         tokens: u32,
     },
-    /// Save the states of a row, and its windows before `position`.
+    /// Snapshot a row's recurrent states, and its sliding windows before `position`.
     SaveCheckpoint {
         id: CheckpointId,
         from: KvSlot,
         position: u32,
     },
-    /// Write a checkpoint into a row.
+    /// Restore a snapshot into a row.
     RestoreCheckpoint {
         id: CheckpointId,
         to: KvSlot,
@@ -78,7 +79,7 @@ struct Slab {
 }
 
 impl Slab {
-    fn spare_bytes(&self) -> u64 {
+    fn unused_bytes(&self) -> u64 {
         u64::from(self.rows - self.used.len() as u32) * self.row_bytes
     }
 }
@@ -100,7 +101,7 @@ impl KvPool {
         self.allocated
     }
 
-    /// Numbers of allocated and of occupied rows of a slab.
+    /// A slab's numbers of allocated rows and of occupied rows.
     pub(crate) fn rows(&self, model: &ModelName, slab: SlabId) -> (u32, u32) {
         let slab = self.slabs.get(&(model.clone(), slab));
         slab.map_or((0, 0), |slab| (slab.rows, slab.used.len() as u32))
@@ -123,24 +124,24 @@ impl KvPool {
         }
     }
 
-    /// Takes the first free row of a slab that has one.
+    /// Occupies a slab's first free row. The caller ensures that there is one.
     pub(crate) fn occupy(&mut self, model: &ModelName, id: SlabId, row: RowId) -> KvSlot {
         let slab = self.slabs.get_mut(&(model.clone(), id));
-        let Some(slab) = slab.filter(|slab| slab.spare_bytes() > 0) else {
+        let Some(slab) = slab.filter(|slab| slab.unused_bytes() > 0) else {
             unreachable!("the slab was given a free row");
         };
         slab.used.push(row);
         KvSlot { slab: id, capacity: slab.capacity, row: slab.used.len() as u32 - 1 }
     }
 
-    /// Counts a row of its own that the engine allocates apart from the model's slabs.
+    /// Accounts for a row that the engine allocates by itself, so no `KvOp` is emitted.
     pub(crate) fn book(&mut self, model: &ModelName, row: RowId, capacity: u32, cost: RowCost) -> KvSlot {
         self.resize(model, SlabId::Own(row), 1, capacity, cost);
         self.ops.pop();
         self.occupy(model, SlabId::Own(row), row)
     }
 
-    /// Frees a row. The last row of a shared slab moves into the hole, and is returned.
+    /// Frees a row. To keep a shared slab compact, its last row moves into the gap, and is returned.
     pub(crate) fn vacate(&mut self, model: &ModelName, slot: KvSlot) -> Option<RowId> {
         let key = (model.clone(), slot.slab);
         if matches!(slot.slab, SlabId::Own(_)) {
@@ -159,11 +160,11 @@ impl KvPool {
         Some(moved)
     }
 
-    /// Frees the spare rows of slabs of which at most `used_percent` are occupied, if they take more than `min_bytes`.
-    /// Returns whether there were any.
+    /// Frees the unused rows of slabs that are at most `used_percent` occupied, if those rows take more than
+    /// `min_bytes`. Returns whether any slab shrank.
     pub(crate) fn shrink(&mut self, used_percent: u32, min_bytes: u64) -> bool {
         let is_idle = |slab: &Slab| {
-            slab.spare_bytes() > min_bytes && 100 * slab.used.len() as u32 <= used_percent * slab.rows
+            slab.unused_bytes() > min_bytes && 100 * slab.used.len() as u32 <= used_percent * slab.rows
         };
         let idle = self.slabs.iter().filter(|(_, slab)| is_idle(slab));
         let idle: Vec<_> = idle.map(|(key, slab)| (key.clone(), slab.clone())).collect();
@@ -188,12 +189,12 @@ impl KvPool {
         id
     }
 
-    /// Counts one more row that refers to a checkpoint.
+    /// Increments a checkpoint's reference count.
     pub(crate) fn share_checkpoint(&mut self, id: CheckpointId) {
         self.checkpoints.entry(id).and_modify(|(_, rows)| *rows += 1);
     }
 
-    /// Counts one row less that refers to a checkpoint, and frees it after the last.
+    /// Decrements a checkpoint's reference count, and frees the checkpoint at zero.
     pub(crate) fn release_checkpoint(&mut self, model: &ModelName, id: CheckpointId) {
         let Some((bytes, rows)) = self.checkpoints.get_mut(&id) else {
             return;
@@ -206,7 +207,8 @@ impl KvPool {
         }
     }
 
-    /// Forgets the slabs of a model without rows, and its pending changes: the engine drops its memory as a whole.
+    /// Drops the slabs and pending operations of a model whose rows are gone. No `KvOp` is emitted, since the engine
+    /// frees the model's memory as a whole.
     pub(crate) fn remove_model(&mut self, model: &ModelName) {
         for (_, slab) in self.slabs.extract_if(.., |(owner, _), _| owner == model) {
             self.allocated -= u64::from(slab.rows) * slab.row_bytes;
@@ -222,7 +224,7 @@ impl KvPool {
         !self.ops.is_empty()
     }
 
-    /// The changes since the last call.
+    /// Takes the operations that were queued since the last call.
     pub(crate) fn drain_ops(&mut self) -> Vec<(ModelName, KvOp)> {
         std::mem::take(&mut self.ops)
     }

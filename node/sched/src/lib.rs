@@ -7,66 +7,81 @@
 //!              └───────────────────────────┘
 //! ```
 //!
-//! **Slices.** A step without interactive answers may be interrupted between two layers, so it can carry a prefill
-//! chunk of an efficient size without delaying more urgent requests by all of it: the engine stops after a slice, and
-//! more urgent steps pass ([`Scheduler::interrupt`]). That holds for long interactive prompts as well, those with more
-//! than half a chunk left. Chunks are so small that one layer takes no longer than a slice ([`Scheduler::note_layer`]);
-//! on slow processors, those of interactive prompts may. On a GPU, a layer of a lone interactive prompt may take four or
-//! eight slices ([`PrefillCost::idle_slices`]), unless an editor's request has met another within the last minute.
-//! Experts need larger chunks than that, and score matrices would allow only small ones. Such a chunk's queries attend in
-//! parts of the size that time and memory allow ([`Scheduler::attention_part`]), and a slice may end after each.
-//! A GPU gets the next slice of a lone prompt while it computes one, and each is then half as long
-//! ([`Scheduler::overlaps_slices`]).
+//! | term | meaning |
+//! |---|---|
+//! | step | One forward pass of one model over a batch of sequences. |
+//! | slice | The time for which an interruptible step runs before more urgent work may preempt it. |
+//! | turn | What the scheduler grants: a step, or one slice of it. In the KV cache, one request of a conversation. |
+//! | class | A request's priority: interactive, background or batch. A [`Tier`] subdivides it. |
+//! | editor request | A request that its client marked as interactive, such as a code completion. |
+//! | unmarked request | A request that names no class, typically an agent's: interactive, but behind editors. |
+//! | answer | A sequence's generated tokens, or a sequence that is decoding. |
+//! | slot | Room for one running sequence. The *knobs* are the settings that share slots and time among classes. |
+//! | row | The contiguous KV buffer of one sequence, and that sequence's entry in a step. |
+//! | pace | A duty cycle: the share of time for which work runs. The pauses between its turns are *rests*. |
 //!
-//! **Editors.** For 30 seconds after a request that is marked as interactive, the steps of unmarked requests run in slices
-//! too. Their answers still take part in every step of marked requests on the same model. They have the
-//! head of the queue, and slots that unmarked requests leave free.
+//! **Slices.** A step without interactive decodes may be interrupted between two layers. It can therefore carry a
+//! prefill chunk of an efficient size: the engine stops after a slice, and more urgent steps run first
+//! ([`Scheduler::interrupt`]). That includes long interactive prompts, those with more than half a chunk left. Chunks
+//! are sized so that one layer fits in a slice ([`Scheduler::note_layer`]), though interactive chunks may exceed it on
+//! slow processors. On a GPU, a layer of a lone interactive prompt may take four or eight slices
+//! ([`PrefillCost::idle_slices`]), unless an editor request has competed with another request within the last minute.
 //!
-//! **Bursts.** Without an editor, `n` long prompts get `2n²` slices between two steps of answers, for at most 750 ms.
+//! Mixture-of-experts layers need larger chunks than that, while attention score matrices allow only small ones. The
+//! attention of such a chunk is split into parts that fit the time and memory ([`Scheduler::attention_part`]), and a
+//! slice may end after each part. For a lone prompt, a GPU is given the next slice while it computes the current one,
+//! and slices are then half as long ([`Scheduler::overlaps_slices`]).
+//!
+//! **Editors.** For 30 seconds after an editor request, the steps of unmarked requests run in slices too. Their decodes
+//! still join every step of editor requests on the same model. Editor requests go to the head of the queue, and have
+//! reserved slots.
+//!
+//! **Bursts.** Without an editor, `n` long prompts get `2n²` slices between two decode steps, for at most 750 ms.
 //!
 //! **Pace.** Batch, and separately unmarked requests, may be limited to a share of the time ([`Scheduler::set_pace`],
-//! [`Scheduler::set_agent_pace`]). A marked interactive request ends any rest.
+//! [`Scheduler::set_agent_pace`]). An editor request ends any rest.
 //!
-//! **The bound.** A short interactive request that finds a free slot and memory waits for at most the slice, or the
-//! short interactive step, that is running before its own prompt is worked on; a long one also for the long step that
-//! is interrupted. A slice ends with a layer or a piece of one, so the second request on an idle GPU may wait for those. A prompt whose
-//! row does not fit waits for running sequences to end, a long one for up to an hour.
+//! **Latency bounds.** A short interactive request that finds a free slot and memory starts its prefill after at most
+//! the running slice or short interactive step. A long prompt also waits for the interrupted long-prompt step. A slice
+//! ends with a layer or a part of one, so the second request on an otherwise idle GPU may wait that long. A prompt
+//! whose row does not fit waits for running sequences to end, a long one for up to an hour.
 //!
-//! Of long prompts the one with the least left goes first, but none is passed by more tokens than it has left itself.
-//! Steps for first tokens pass others at most four times in a row. Between two tokens of an interactive row lie at most
-//! one chunk of short prompts, two slices of long ones (more in a burst), one of each less urgent class, and the steps of other models in
-//! their turn. Less urgent classes get the turns that their knobs name. Property tests hold this. A part of a model that
-//! is being loaded comes on top, see the engine.
+//! Among long prompts, the one with the fewest tokens left goes first, but none is overtaken by more tokens than it has
+//! left itself. Steps that produce first tokens overtake others at most four times in a row. Between two tokens of an
+//! interactive sequence lie at most one chunk of short prompts, two slices of long ones (more in a burst), one slice of
+//! each less urgent class, and the steps of other models in their turn. Less urgent classes get the share of turns that
+//! their knobs set. Property tests check these bounds. Loading part of a model adds to them; see the engine.
 //!
-//! **Admission** reserves a row for the prompt and the next 1,024 tokens. An answer that fills its row is cached, and
-//! continued in a larger one before anything else is admitted. When a more urgent class needs their slot or memory,
-//! batch sequences return to the queue; they lose no token. Small sequences overtake one that waits for memory.
-//! A batch sequence waits while another one prefills a prefix that they share, and then copies it. Batch rows beyond ten
-//! use only spare memory, and no more than ten ride in a more urgent step.
+//! **Admission** reserves a row for the prompt and the next 1,024 tokens. A sequence that fills its row is cached, and
+//! continues in a larger row before anything else is admitted. Batch sequences are preempted when a more urgent class
+//! needs their slot or memory, and lose no token. Small sequences may overtake one that waits for memory. A batch
+//! sequence waits while another one prefills a prefix that they share, and then copies it. Batch has ten guaranteed
+//! slots. Its further, overflow slots use only memory that no other class needs, and at most ten batch decodes
+//! piggyback on a more urgent step.
 //!
-//! **Drafts.** A step in which all rows decode may also feed tokens that an n-gram lookup or the model's drafter
-//! expects ([`Scheduler::add_drafts`]). It is sliced like any other of its tier. Drafts beyond
-//! [`DraftCost::short_depth`] are for a lone sequence, have to fit the scratch memory, and always run in slices. The
-//! drafter's own time comes before the first slice.
+//! **Drafts.** A decode-only step may also verify speculative tokens from an n-gram lookup, an MTP head or a draft
+//! model ([`Scheduler::add_drafts`]). The step is sliced like any other of its tier. Drafts beyond
+//! [`DraftCost::short_depth`] need a lone sequence, have to fit the scratch memory, and always run in slices. Drafting
+//! itself comes before the first slice.
 //!
-//! **Images.** A prompt is read up to its first image without features. The vision tower takes turns of one slice
-//! ([`Decision::Encode`]) in the class of the sequence that waits for it, alternating with the steps of that tier; for
-//! interactive sequences it counts as a long prompt, with 16 slices as one step. Its memory is lent from the KV budget
-//! ([`Scheduler::set_reserve`]).
-//! No step, checkpoint or reused prefix ends within an image's first ids, or in an image whose tokens see each other
-//! ([`ImageSpan`]). Such an image is one step, even if that exceeds a chunk.
+//! **Images.** A prompt is prefilled up to its first image that is not encoded yet. The vision tower takes turns of one
+//! slice ([`Decision::Encode`]) in the class of the sequence that waits for it, alternating with that tier's steps. For
+//! interactive sequences it counts as a long prompt, with 16 slices as one step. Its memory is reserved from the KV
+//! budget ([`Scheduler::set_reserve`]). No step, checkpoint or reused prefix ends within an image's first ids, or
+//! within an image with bidirectional attention ([`ImageSpan`]). Such an image is one step, even if that exceeds a
+//! chunk.
 //!
-//! **Stages.** A stage computes a range of layers for a prompt that several engines prefill together
-//! ([`Scheduler::submit_stage`]). It runs in slices, after interactive work and before other background work, and only up
-//! to the position that the engine allows ([`Scheduler::limit_stage`]).
+//! **Stages.** In a pipelined prefill, several engines each compute a range of layers, their *stage*
+//! ([`Scheduler::submit_stage`]). A stage runs in slices, after interactive work and before other background work, and
+//! only up to the position that the engine allows ([`Scheduler::limit_stage`]).
 //!
 //! **The KV cache** (`kv_cache.rs`) holds running and cached rows under one budget. It decides every allocation, copy
-//! and checkpoint, which the engine carries out as [`KvOp`]s.
+//! and checkpoint, which the engine executes as [`KvOp`]s.
 //!
-//! **The disk.** A turn that ends leaves a [`SavePlan`]. Its tails are deferred until they are
-//! [due](SavePlan::due_tails), the conversation is idle, or its row is about to go. A prompt that would evict rows waits
-//! for their save, for at most a minute. A sequence whose prefix comes from disk or from another node has its slot and
-//! row, but takes part in no step.
+//! **The disk.** A finished conversation turn produces a [`SavePlan`]. Its state snapshots (*tails*) are deferred until
+//! they are [due](SavePlan::due_tails), the conversation is idle, or its row is about to be evicted. A prompt that
+//! would evict rows waits up to a minute for their save. A sequence whose prefix is being restored from disk or from
+//! another node has its slot and row, but takes part in no step.
 #![forbid(unsafe_code)]
 
 mod caching;

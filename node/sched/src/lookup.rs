@@ -1,45 +1,50 @@
-//! Drafts by n-gram lookup: where the last tokens of a text occurred before, what followed there may follow again.
+//! Drafts tokens by n-gram lookup (prompt lookup decoding): if the last tokens occurred earlier in the text, what
+//! followed then may follow again.
 
 use pomona_common::vision::is_image_id;
 
-/// Lengths of the n-grams that are indexed. The longer ones tell apart the many places of a common phrase.
+/// Lengths of the indexed n-grams. The longer ones distinguish the many occurrences of a common phrase.
 const ORDERS: [usize; 3] = [3, 6, 12];
-/// A match of this length counts as any longer one.
+/// Matches of this length or more are treated alike.
 const LONG_MATCH: usize = 32;
-/// Chance that a match continues, before an answer has shown its own: for lengths of 3, up to 7, 15, 31, and more.
+/// Prior probability that a match continues for one more token, for match lengths of 3, 4 to 7, 8 to 15, 16 to 31, and
+/// more.
 const FIRST_CHANCES: [f64; 5] = [0.3, 0.55, 0.8, 0.9, 0.96];
-/// Tokens over which the chance of the shortest matches is averaged; twice as many for each longer kind.
+/// Tokens over which the continuation probability of the shortest matches is averaged. It doubles for each longer class
+/// of matches.
 const CHANCE_MEMORY: u32 = 8;
-/// Slots of the table for each token, and in all (256 KiB to 4 MiB). A collision only loses a match.
+/// Hash table slots per token. The next two constants bound the table to between 256 KiB and 4 MiB. A collision only
+/// loses a match.
 const SLOTS_PER_TOKEN: usize = 8;
 const MIN_SLOTS: usize = 1 << 16;
 const MAX_SLOTS: usize = 1 << 20;
-/// Tokens of an answer that the table is sized for, at most.
+/// Most generated tokens that the table is sized for.
 const MAX_EXPECTED_TOKENS: usize = 8192;
 /// 2⁶⁴ divided by the golden ratio, for multiplicative hashing.
 const HASH_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// An earlier place of the text's last tokens.
+/// An earlier occurrence of the text's last tokens.
 #[derive(Debug, Clone, Copy)]
 struct Match {
-    /// Position of the token that followed there.
+    /// Position of the token that followed that occurrence.
     next: usize,
     len: usize,
 }
 
-/// Index of one growing text. Each token costs constant time.
+/// N-gram index of one growing text. Each new token costs constant time.
 #[derive(Debug, Clone)]
 pub(crate) struct Lookup {
-    /// By hash of an n-gram: the position after its latest occurrence, or 0.
+    /// Hash table from an n-gram to the position after its latest occurrence, or 0.
     ends: Vec<u32>,
     /// Number of tokens that are indexed.
     indexed: usize,
     current: Option<Match>,
-    /// Measured on every token, drafted or not, so that an answer that begins to copy is noticed at no cost.
+    /// Probability that a match continues, by match length. Updated on every token, drafted or not, so that output
+    /// which starts to copy earlier text is noticed at no cost.
     chances: [f64; FIRST_CHANCES.len()],
 }
 
-/// Index into the chances.
+/// The index into `Lookup::chances` for a match of this length.
 fn kind_of(match_len: usize) -> usize {
     match_len.clamp(2, LONG_MATCH).ilog2() as usize - 1
 }
@@ -62,7 +67,7 @@ impl Lookup {
         lookup
     }
 
-    /// Follows the text to its new end.
+    /// Indexes the tokens that were appended since the last call.
     pub(crate) fn extend(&mut self, tokens: &[u32]) {
         for end in self.indexed + 1..=tokens.len() {
             self.push(&tokens[..end]);
@@ -77,7 +82,8 @@ impl Lookup {
             *chance += (f64::from(u8::from(continues)) - *chance) / f64::from(CHANCE_MEMORY << kind);
             self.current = continues.then_some(Match { next: next + 1, len: len + 1 });
         }
-        // Where two of the new n-grams share a slot, the second finds the end of the text there.
+        // If two of the new n-grams collide, the second finds the position that the first just wrote. The filter skips
+        // it.
         for next in self.index(tokens).into_iter().filter(|next| *next < tokens.len()) {
             let pairs = tokens[..next].iter().rev().zip(tokens.iter().rev());
             let len = pairs.take(LONG_MATCH).take_while(|(a, b)| a == b).count();
@@ -87,7 +93,7 @@ impl Lookup {
         }
     }
 
-    /// Records the n-grams that end these tokens, and returns what their slots held.
+    /// Inserts the n-grams that end these tokens, and returns the previous contents of their hash slots.
     fn index(&mut self, tokens: &[u32]) -> [usize; ORDERS.len()] {
         let mut earlier = [0; ORDERS.len()];
         for (order, earlier) in ORDERS.into_iter().zip(&mut earlier) {
@@ -102,12 +108,12 @@ impl Lookup {
         earlier
     }
 
-    /// Whether the last tokens occurred before, so many of them that it is no coincidence.
+    /// Whether the current match is long enough to be more than a coincidence.
     pub(crate) fn has_long_match(&self) -> bool {
         self.current.is_some_and(|found| found.len >= ORDERS[1])
     }
 
-    /// Expected number of accepted tokens of a draft; `None` without a match.
+    /// Expected number of accepted tokens in a draft of this length; `None` without a match.
     pub(crate) fn expected(&self, depth: u32) -> Option<f64> {
         let len = self.current?.len;
         let (mut chance, mut sum) = (1.0, 0.0);
@@ -118,9 +124,9 @@ impl Lookup {
         Some(sum)
     }
 
-    /// The `depth` tokens that may follow the indexed text, up to an image; none without a match.
+    /// Drafts up to `depth` tokens, stopping before an image. Empty without a match.
     pub(crate) fn draft(&self, tokens: &[u32], depth: u32) -> Vec<u32> {
-        // A match that reaches the end of the text is a repetition.
+        // A match that runs into the end of the text is periodic, so its continuation is repeated.
         let following = self.current.map_or(&[][..], |found| &tokens[found.next..]);
         let drafts = following.iter().copied().cycle().take(depth as usize);
         drafts.take_while(|token| !is_image_id(*token)).collect()

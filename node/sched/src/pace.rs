@@ -1,24 +1,25 @@
-//! Limits a kind of work, batch or that of agents, to a share of the time, to keep a machine cool: after each of its
-//! turns the machine rests in proportion. More urgent work is not affected.
+//! Limits batch work, or agents' requests, to a duty cycle (*pace*) that keeps the machine cool. After each *turn* of
+//! that work, a step or a time slice, the machine *rests* for a proportional time. More urgent work is not affected.
 
 use std::time::Duration;
 
-/// Poll interval while batch stands still.
+/// Poll interval while the duty cycle is zero.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest rest between turns, so that no watchdog takes the engine for hung.
+/// Longest pause between two steps, so that the watchdog does not consider the engine hung.
 const MAX_REST: Duration = Duration::from_secs(20);
-/// Longest delay of a turn that the next rest makes up for: that of a timer, or a slice of other work.
+/// Most lateness of a step that a shorter next pause makes up for. It covers timer jitter, or one time slice of other
+/// work.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone)]
 pub(crate) struct DutyCycle {
-    /// Percent of the time.
+    /// Share of the time for which the work may run, in percent.
     percent: u32,
-    /// Start of the current turn, if it is of this kind.
+    /// Start of the running step or time slice, if this duty cycle applies to it.
     turn: Option<Duration>,
-    /// End and length of the last turn.
+    /// End time and duration of the last step or time slice.
     ended: (Duration, Duration),
-    /// Time by which that turn began late, and its rest is shorter.
+    /// Time by which the last step began late. The pause after it is shorter by as much.
     delay: Duration,
 }
 
@@ -37,10 +38,10 @@ impl DutyCycle {
         self.percent < 100
     }
 
-    /// Percentage of batch's slots open to new sequences. In all of them each answer would be slowed down by the rests,
-    /// and be far from done when the user needs the machine. But one step of eight rows takes less power than two of
-    /// four, so slots shrink half as much as the pace. They are at most twice the pace, so that few requests wait on a
-    /// machine that hardly works. At 0 none starts.
+    /// Percentage of batch slots that admit new sequences at this duty cycle. With all slots in use, pauses would slow
+    /// every sequence down, and leave them far from done when the user needs the machine. But one step of eight
+    /// sequences takes less energy than two of four, so the slots shrink only half as much as the duty cycle. They are
+    /// also capped at twice the duty cycle, so that few requests wait on a nearly paused machine, and none at 0.
     pub(crate) fn slots(&self) -> u32 {
         u32::midpoint(100, self.percent).min(2 * self.percent)
     }
@@ -49,20 +50,20 @@ impl DutyCycle {
         self.turn = Some(now);
     }
 
-    /// Begins a turn of work that is owed its full share, also where rests last too long.
+    /// Like `begin`, but makes up for a pause that lasted too long, so that the work gets its full share of time.
     pub(crate) fn begin_owed(&mut self, now: Duration) {
         self.delay = now.saturating_sub(self.rest_end()).min(MAX_DELAY);
         self.begin(now);
     }
 
-    /// Ends the current turn, when the engine asks for the next step.
+    /// Ends the timing of the current step or time slice, when the engine asks for the next one.
     pub(crate) fn end(&mut self, now: Duration) {
         if let Some(began) = self.turn.take() {
             self.ended = (now, now.saturating_sub(began));
         }
     }
 
-    /// End of the current rest, if any: by the present pace, not that at which the rest began.
+    /// End of the current pause, if any. It follows the current duty cycle, even if that changed during the pause.
     pub(crate) fn rest(&self, now: Duration) -> Option<Duration> {
         if self.percent == 0 {
             return Some(now + PAUSED_POLL_INTERVAL);
@@ -109,8 +110,8 @@ mod tests {
     }
 
     proptest! {
-        /// Alone, batch works for the share of the time that its pace says. Its slots shrink half as much as the pace,
-        /// and more at a slow one.
+        /// Batch alone runs for the share of the time that its duty cycle sets. Its slots shrink half as much as the
+        /// duty cycle, and more at a low one.
         #[test]
         fn batch_runs_for_its_duty_cycle(percent in 1u32..=100, step_ms in 5u64..400) {
             let mut scheduler = scheduler(percent)?;
@@ -135,15 +136,14 @@ mod tests {
             prop_assert!(most >= (10 * percent).div_ceil(100), "{most}");
             let paced = (20 * percent).div_ceil(100).min((500 + 5 * percent).div_ceil(100));
             prop_assert!(if percent == 100 { most == 20 } else { most <= paced }, "{most}");
-            // The longest rest bounds how slow it gets.
+            // `MAX_REST` puts a floor under the share of time.
             let slowest = takes.as_secs_f64() / (takes + MAX_REST).as_secs_f64();
             let wanted = (f64::from(percent) / 100.0).max(slowest);
             let share = busy.as_secs_f64() / now.as_secs_f64();
             prop_assert!((share / wanted - 1.0).abs() < 0.1, "{share} of {wanted}");
         }
 
-        /// The present pace decides how long a rest is: one that began while the machine was too warm ends soon after
-        /// it has cooled down.
+        /// A pause that began while the machine was too warm ends soon after the duty cycle rises again.
         #[test]
         fn pause_ends_when_the_pace_rises(slow in 1u32..20, fast in 50u32..=100, took_ms in 1u64..3000) {
             let took = Duration::from_millis(took_ms);
@@ -159,7 +159,7 @@ mod tests {
             prop_assert!(pace.rest(2 * took).is_none());
         }
 
-        /// The pace does not affect interactive work.
+        /// Batch's duty cycle does not affect interactive work.
         #[test]
         fn interactive_requests_skip_pacing_pauses(percent in 1u32..=100) {
             let mut scheduler = scheduler(percent)?;

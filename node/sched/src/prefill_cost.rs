@@ -1,34 +1,34 @@
-//! Time and scratch memory of prefill, by the length of a chunk and its context.
+//! Models the time and scratch memory of prefill, from the length of a chunk and its context.
 
-/// Smallest chunk. With fewer tokens a matrix product is hardly faster.
+/// Smallest prefill chunk. With fewer tokens a matrix product is hardly faster.
 pub(crate) const MIN_CHUNK_TOKENS: u32 = 16;
 
 /// Cost of prefill on one model and back end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PrefillCost {
-    /// Context length at which attention costs as much as the weights.
+    /// Context length at which attention takes as long as the matrix products with the weights.
     pub context_unit: u32,
     /// Temporary bytes of a layer for each token.
     pub token_bytes: u64,
-    /// The part of them that only layers without attention take.
+    /// The part of `token_bytes` that only recurrent layers need.
     pub recurrent_bytes: u64,
-    /// Temporary bytes for each pair of a token and its context; 0 with a fused attention kernel.
+    /// Temporary bytes for each query-key pair; 0 with a fused attention kernel.
     pub pair_bytes: u64,
     /// Temporary bytes of a layer for each token of context, up to [`PrefillCost::max_context_bytes`]; 0 unless KV is
     /// quantised.
     pub context_bytes: u64,
-    /// Slices that a layer may take while one sequence has the engine to itself.
+    /// Time slices that one layer may take while a single sequence has the engine to itself.
     pub idle_slices: u32,
-    /// Whether the device can compute a slice while the engine builds the next.
+    /// Whether the device can compute one time slice's work while the engine builds the next.
     pub overlaps_slices: bool,
-    /// Tokens below which a chunk wastes much of its experts' work; 0 without experts, and on a CPU.
+    /// Smallest chunk that uses mixture-of-experts layers efficiently; 0 for dense models, and on a CPU.
     pub expert_chunk: u32,
-    /// Rows in whose multiples products with weights are computed; 1 on a CPU.
+    /// Tile height of matrix products with the weights: a step's tokens are processed in multiples of it. 1 on a CPU.
     pub tile_rows: u32,
 }
 
 impl Default for PrefillCost {
-    /// That of a CPU: attention equals the weights at 900 tokens for SmolLM2-135M.
+    /// The cost on a CPU, where attention takes as long as the weights at 900 tokens of context for SmolLM2-135M.
     fn default() -> Self {
         Self {
             context_unit: 1000,
@@ -45,18 +45,18 @@ impl Default for PrefillCost {
 }
 
 impl PrefillCost {
-    /// The part of `scratch` bytes that dequantised KV may take: half of what a layer has.
+    /// Most of the `scratch` bytes that dequantised KV may take: half of one layer's share, which is itself half.
     pub fn max_context_bytes(scratch: u64) -> u64 {
         scratch / 4
     }
 
-    /// Temporary bytes of a layer that dequantises so many keys.
+    /// Temporary bytes of a layer that dequantises the KV of this many tokens.
     pub(crate) fn dequantized_bytes(self, keys: u64, scratch: u64) -> u64 {
         Self::max_context_bytes(scratch).min(self.context_bytes * keys)
     }
 
-    /// Number of tokens, up to `most`, whose temporary arrays take half of `scratch` bytes: those of the next layer are
-    /// made before they are freed.
+    /// The largest chunk, up to `most` tokens, whose temporary arrays fit in half of the `scratch` bytes. The other
+    /// half is for the next layer, which allocates before they are freed.
     pub fn within_memory(self, context: u32, most: u32, scratch: u64) -> u32 {
         let keys = u64::from(context) + u64::from(most);
         let token = self.token_bytes + self.pair_bytes * keys;
@@ -64,8 +64,8 @@ impl PrefillCost {
         most.min(round_down((scratch / 2 - dequantized) / token.max(1)))
     }
 
-    /// The same for a chunk whose queries attend [in parts](Self::part_within_memory), so that its context does not
-    /// bound it. In a layer with attention, its tokens leave half of the memory to the scores of a part.
+    /// The largest chunk that fits in memory if its attention runs [in parts](Self::part_within_memory), so that the
+    /// context length does not bound it. In an attention layer, half of the memory is left for one part's scores.
     pub fn within_memory_in_parts(self, context: u32, most: u32, scratch: u64) -> u32 {
         let keys = u64::from(context) + u64::from(most);
         let spare = scratch / 2 - self.dequantized_bytes(keys, scratch);
@@ -75,7 +75,7 @@ impl PrefillCost {
         in_parts.max(self.within_memory(context, most, scratch))
     }
 
-    /// Most queries whose scores fit beside the other arrays of a step with so many `tokens`.
+    /// Most queries whose attention scores fit in memory beside the other arrays of a step with this many `tokens`.
     pub fn part_within_memory(self, context: u32, tokens: u32, scratch: u64) -> u32 {
         let keys = u64::from(context) + u64::from(tokens);
         let of_tokens = u64::from(tokens) * (self.token_bytes - self.recurrent_bytes);
@@ -83,19 +83,20 @@ impl PrefillCost {
         spare.checked_div(self.pair_bytes * keys).map_or(u32::MAX, round_down)
     }
 
-    /// The part of a chunk that fills whole tiles together with so many decoding rows. Prompts keep at least half of it.
+    /// Shortens a prefill chunk so that it fills whole matrix tiles together with `answers` decode tokens. At least
+    /// half of the chunk remains.
     pub(crate) fn beside_answers(self, chunk: u32, answers: u32) -> u32 {
         let given_up = [answers, answers % self.tile_rows].into_iter().find(|rows| *rows <= chunk / 2);
         chunk - given_up.filter(|_| self.tile_rows > 1).unwrap_or(0)
     }
 
-    /// Time of a token with this context, in tokens without context.
+    /// Time of one token at this context length, relative to one at zero context.
     pub(crate) fn relative(self, context: u32) -> f64 {
         1.0 + f64::from(context) / f64::from(self.context_unit.max(1))
     }
 }
 
-/// A power of two, so that steps of the same size repeat and their times can be compared.
+/// Rounds a chunk down to a power of two, so that step sizes repeat and their times can be compared.
 pub(crate) fn round_down(tokens: u64) -> u32 {
     1 << tokens.clamp(MIN_CHUNK_TOKENS.into(), 1 << 16).ilog2()
 }

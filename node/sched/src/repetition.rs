@@ -1,17 +1,19 @@
-//! Detects an answer that repeats one exact cycle.
+//! Detects generated output that is stuck repeating one exact cycle.
 //!
-//! An answer loops with a cycle of `n` tokens when each of its last [`LOOP_TOKENS`] equals the token `n` before it.
-//! That depends on the tokens only, so drafts and a change of node do not move the end.
+//! The output loops with a cycle of `n` tokens when each of its last [`LOOP_TOKENS`] equals the token `n` before it.
+//! The test depends only on the tokens, so speculation and failover to another node do not change where the output is
+//! stopped.
 
 use pomona_common::limits::{LOOP_CYCLE_TOKENS, LOOP_TOKENS};
 
-/// Follows one growing answer. A token costs one vectorised comparison with the [`LOOP_CYCLE_TOKENS`] before it.
+/// Detects loops in one sequence's output. Each token costs one vectorised comparison with the [`LOOP_CYCLE_TOKENS`]
+/// before it.
 #[derive(Debug, Clone)]
 pub struct LoopGuard {
     threshold: usize,
-    /// For each cycle length, the longest first: consecutive tokens that equal the token so far before them.
+    /// For each cycle length, the longest first: how many consecutive tokens have equalled the token one cycle earlier.
     runs: Vec<u32>,
-    /// Tokens of the answer that `runs` covers.
+    /// Number of output tokens that `runs` covers.
     seen: usize,
 }
 
@@ -26,10 +28,11 @@ impl LoopGuard {
         Self { threshold, runs: vec![0; max_cycle], seen: 0 }
     }
 
-    /// Returns the length of the shortest cycle in which `answer` ends. It has to extend the answer of the last call.
+    /// Returns the length of the shortest cycle in which `answer` loops, if any. `answer` must extend that of the
+    /// previous call.
     pub fn cycle(&mut self, answer: &[u32]) -> Option<u32> {
         let max_cycle = self.runs.len();
-        // Earlier tokens of a resumed answer cannot change the verdict.
+        // Only the last `threshold` tokens matter, so the earlier output of a resumed sequence is skipped.
         let first = self.seen.max(answer.len().saturating_sub(self.threshold));
         for (position, token) in answer.iter().enumerate().skip(first) {
             let earlier = &answer[position.saturating_sub(max_cycle)..position];
@@ -58,7 +61,7 @@ mod tests {
         (1..=max_cycle).find(repeats).map(|cycle| cycle as u32)
     }
 
-    /// Length of the answer and of the cycle at the first verdict.
+    /// The output length and the cycle length at which a loop is first detected.
     fn first_loop(answer: &[u32]) -> Option<(usize, u32)> {
         let mut guard = LoopGuard::default();
         (1..=answer.len()).find_map(|len| Some((len, guard.cycle(&answer[..len])?)))

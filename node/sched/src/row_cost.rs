@@ -1,6 +1,7 @@
 //! The memory that one sequence takes, with full attention, sliding windows and recurrent states.
 
-/// Rows hold a multiple of this many tokens, so that shapes repeat. cuDNN decodes only over such rows.
+/// The capacity of a KV row is a multiple of this many tokens, so that array shapes repeat. cuDNN's decode attention
+/// requires it too.
 pub(crate) const CAPACITY_STEP: u32 = 256;
 
 /// KV cache cost of a sequence in bytes, by kind of layer.
@@ -8,7 +9,8 @@ pub(crate) const CAPACITY_STEP: u32 = 256;
 pub struct RowCost {
     /// Bytes that each token adds.
     pub token: u64,
-    /// Bytes of states of a fixed size. They belong to one position: such a row cannot be truncated.
+    /// Bytes of the fixed-size recurrent states. They are valid for one position only, so a row with them cannot be
+    /// truncated.
     pub state: u64,
     /// Cost of sliding-window layers.
     pub window: Option<WindowCost>,
@@ -19,7 +21,7 @@ pub struct RowCost {
 pub struct WindowCost {
     /// Bytes per stored token.
     pub token: u64,
-    /// Number of tokens there is room for.
+    /// Capacity of the ring buffer, in tokens.
     pub room: u32,
     /// Window size: number of tokens that a token attends to.
     pub tokens: u32,
@@ -32,29 +34,29 @@ impl From<u64> for RowCost {
 }
 
 impl RowCost {
-    /// Bytes of a row with this many tokens.
+    /// Bytes of a sequence's KV with this many tokens.
     pub fn of(self, tokens: u64) -> u64 {
         let in_window = |window: WindowCost| tokens.min(window.room.into()) * window.token;
         (tokens * self.token).max(tokens) + self.window.map_or(0, in_window) + self.state
     }
 
-    /// Bytes of a checkpoint at this position: the states, and one window.
+    /// Bytes of a checkpoint at this position: the recurrent states, and one sliding window.
     pub fn checkpoint(self, position: u32) -> u64 {
         let in_window = |window: WindowCost| u64::from(position.min(window.tokens)) * window.token;
         self.state + self.window.map_or(0, in_window)
     }
 
-    /// Whether a row has states or windows, which full-attention KV alone does not restore.
+    /// Whether the model has recurrent states or sliding windows, which need a checkpoint to resume from a prefix.
     pub fn has_checkpoints(self) -> bool {
         self.state > 0 || self.window.is_some()
     }
 
-    /// Whether a row of up to `tokens` tokens can be truncated anywhere, without a checkpoint.
+    /// Whether KV of up to `tokens` tokens can be truncated at any position without a checkpoint.
     pub(crate) fn is_truncatable(self, tokens: u32) -> bool {
         self.state == 0 && self.window.is_none_or(|window| tokens <= window.room)
     }
 
-    /// Capacity of the longest row within `bytes`; 0 if none fits.
+    /// Most tokens whose KV fits in `bytes`, rounded down to a valid capacity; 0 if nothing fits.
     pub(crate) fn longest(self, bytes: u64) -> u32 {
         let (mut fitting, mut beyond) = (0, u32::MAX / CAPACITY_STEP);
         while beyond - fitting > 1 {
@@ -67,7 +69,7 @@ impl RowCost {
         fitting * CAPACITY_STEP
     }
 
-    /// Tokens that one step may add to a row.
+    /// Most tokens that one step may append without overwriting a sliding window that it still reads.
     pub fn step(self) -> u32 {
         let spare = |window: WindowCost| window.room - window.tokens.min(window.room);
         self.window.map_or(u32::MAX, spare)

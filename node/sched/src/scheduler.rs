@@ -1,8 +1,9 @@
 //! State of the scheduler, and its interface.
 //!
-//! A sequence is [submitted](Scheduler::submit) to the queue of its class. In each turn the engine then
-//! [admits](Scheduler::admit) waiting ones to slots and KV rows, has a step [composed](Scheduler::compose), and reports
-//! it as [interrupted](Scheduler::interrupt) or [complete](Scheduler::complete), until the sequence [ends](Scheduler::end).
+//! A sequence is [submitted](Scheduler::submit) to the queue of its class. In each iteration the engine then
+//! [admits](Scheduler::admit) waiting sequences to slots and KV rows, has a step [composed](Scheduler::compose), and
+//! reports it as [interrupted](Scheduler::interrupt) or [complete](Scheduler::complete), until the sequence
+//! [ends](Scheduler::end).
 
 mod admission;
 mod agents;
@@ -31,7 +32,7 @@ pub use self::admission::Admission;
 pub use self::chunking::MAX_STAGE_CHUNK;
 pub use self::images::PendingImages;
 pub use self::progress::PrefillSoFar;
-use self::slots::SlotClaim;
+use self::slots::SlotClass;
 use self::turns::Turns;
 use crate::chunk::ChunkSizes;
 use crate::draft_depth::DepthChooser;
@@ -42,10 +43,10 @@ use crate::sequence::{NewSequence, Phase, Sequence, SequenceId};
 use crate::step::Step;
 use crate::tier::Tier;
 
-/// Time after a marked interactive request during which another is expected: a pause in typing.
+/// Time after an editor's request during which another one is expected. It covers a pause in typing.
 const EDITOR_MEMORY: Duration = Duration::from_secs(30);
 
-/// Why a sequence is not taken.
+/// Why the scheduler rejects a sequence.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The model is not loaded.
@@ -57,12 +58,12 @@ pub enum Refusal {
     QueueFull {
         /// Number of sequences that may wait.
         capacity: usize,
-        /// Seconds until the queue has room again, estimated from its recent turnover.
+        /// Seconds until the queue has room again, estimated from its recent throughput.
         retry_after_s: u32,
     },
 }
 
-/// What to do now.
+/// What the engine should do next.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Decision {
     /// Nothing waits and nothing runs.
@@ -70,9 +71,9 @@ pub enum Decision {
     /// Nothing to do before this time.
     WaitUntil(Duration, &'static str),
     Begin(Step),
-    /// Continue an interrupted step with the rows that are left, in their old order, at their current places.
+    /// Resume an interrupted step with its remaining sequences, in their old order, at their current KV locations.
     Resume(Step),
-    /// Give the vision tower one slice for this sequence.
+    /// Run the vision tower for one time slice, on an image of this sequence.
     Encode(SequenceId),
 }
 
@@ -83,32 +84,32 @@ pub struct SequenceCounts {
     pub running: u32,
 }
 
-/// See the crate's documentation.
+/// The step scheduler of one engine. The crate's documentation describes its rules.
 #[derive(Debug, Clone)]
 pub struct Scheduler {
     pub(crate) knobs: EngineKnobs,
-    /// Limits for new sequences, by class.
+    /// Queue capacity and timeout for new sequences, by class.
     queues: PerClass<QueueBound>,
     pub(crate) cache: KvCache,
     pub(crate) saves: disk::Saves,
     /// Bytes for the temporary arrays of steps.
     scratch: u64,
     launch_limits: LaunchLimits,
-    /// Trained contexts, in tokens.
+    /// Each model's trained context length, in tokens.
     contexts: BTreeMap<ModelName, u32>,
-    /// The latest time that the caller gave.
+    /// The latest time that the caller passed in.
     pub(crate) now: Duration,
-    /// Time until which an editor's requests are expected to compete with others for steps.
+    /// Time until which editors' requests are expected to compete with others, so that prefill chunks stay small.
     contended_until: Duration,
-    /// Time until which unmarked requests yield to an editor's next request.
+    /// Time until which another editor request is expected, so that agents' steps stay interruptible.
     editor_active_until: Duration,
     pub(crate) sequences: BTreeMap<SequenceId, Sequence>,
-    /// Waiting sequences by class, with their queue keys.
+    /// Waiting sequences by class, ordered by their queue keys.
     pub(crate) waiting: PerClass<BTreeSet<(Duration, SequenceId)>>,
-    /// Sequences that have lost their place in a full queue, until the engine takes them.
+    /// Sequences that were pushed out of a full queue, until the engine collects them.
     displaced: Vec<SequenceId>,
     pub(crate) admissions: u64,
-    /// Turnover of each class's queue.
+    /// The rate at which sequences leave each class's queue, for estimating waits.
     pub(crate) turnover: PerClass<Turnover>,
     pub(crate) turns: Turns,
     pub(crate) pace: DutyCycle,
@@ -118,9 +119,9 @@ pub struct Scheduler {
     depths: BTreeMap<ModelName, DepthChooser>,
     /// Whether the system is short of memory.
     is_short: bool,
-    /// Interrupted steps, at most one a tier; steps of the most urgent one are never interrupted.
+    /// Interrupted steps, at most one per tier. Steps of the most urgent tier are never interrupted.
     pub(crate) parked: BTreeMap<Tier, Step>,
-    /// The sequence for which the vision tower has work.
+    /// The sequence whose image the vision tower is encoding.
     pub(crate) encoding: Option<SequenceId>,
     pub(crate) stats: PerClass<ClassStats>,
 }
@@ -128,14 +129,14 @@ pub struct Scheduler {
 /// Counters of one class.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ClassStats {
-    /// Groups that were admitted together to an idle class.
+    /// Number of batches that were admitted while the class was idle.
     pub batches: u64,
-    /// How long each window closed since the last call held its first sequence.
+    /// How long each batching window since the last report delayed its first sequence.
     pub windows: Vec<Duration>,
 }
 
 impl Scheduler {
-    /// Empty, with these knobs.
+    /// Creates a scheduler without models or sequences.
     pub fn new(knobs: EngineKnobs) -> Self {
         let mut cache = KvCache::default();
         cache.set_budget(knobs.kv_budget_bytes, Duration::ZERO);
@@ -168,7 +169,8 @@ impl Scheduler {
         }
     }
 
-    /// Replaces the knobs. Running sequences keep their slots, except batch beyond its new limit.
+    /// Replaces the scheduling settings. Running sequences keep their slots, except batch sequences beyond the new
+    /// limit.
     pub fn set_knobs(&mut self, knobs: EngineKnobs) {
         self.cache.set_budget(knobs.kv_budget_bytes, self.now);
         self.knobs = knobs;
@@ -176,30 +178,30 @@ impl Scheduler {
         self.update_pressure();
     }
 
-    /// Sets how many sequences of each class may wait, and for how long. Those that wait already keep their old
-    /// deadline.
+    /// Sets how many sequences of each class may wait, and for how long. Sequences that are already waiting keep their
+    /// deadlines.
     pub fn set_slos(&mut self, slos: &SloSet) {
         self.queues = PerClass::from_fn(|class| slos.class(class).queue_bound());
     }
 
-    /// Sets the percentage of time for batch's own turns: the machine rests meanwhile, unless other classes have work.
-    /// At 0 batch stops where it is.
+    /// Sets the duty cycle of batch steps, in percent. Between them the machine idles, unless other classes have work.
+    /// At 0, batch sequences are paused in place.
     pub fn set_pace(&mut self, percent: u32) {
         self.pace.set(percent);
     }
 
-    /// Whether batch rests between its turns.
+    /// Whether batch runs at a duty cycle below 100 %.
     pub fn is_throttled(&self) -> bool {
         self.pace.is_throttled()
     }
 
-    /// The knobs in force, with slots for new sequences reduced by the pace of batch and by a shortage of memory.
+    /// The settings for admission: the current ones, with fewer slots while batch is throttled or memory is short.
     /// Running sequences keep their slots.
     pub fn paced_knobs(&self) -> EngineKnobs {
         self.knobs.entered(self.pace.slots(), self.is_short)
     }
 
-    /// The knobs in force.
+    /// The current scheduling settings.
     pub fn knobs(&self) -> &EngineKnobs {
         &self.knobs
     }
@@ -211,7 +213,7 @@ impl Scheduler {
         self.contexts.insert(model, context);
     }
 
-    /// Forgets a model; its sequences end and are returned.
+    /// Removes a model. Ends its sequences, and returns them.
     pub fn remove_model(&mut self, model: &ModelName) -> Vec<SequenceId> {
         let ended: Vec<SequenceId> = self
             .sequences
@@ -232,10 +234,10 @@ impl Scheduler {
         ended
     }
 
-    /// Takes a sequence into the queue of its class.
+    /// Adds a sequence to the queue of its class.
     ///
     /// # Errors
-    /// It cannot fit, or the queue is full.
+    /// The model is not loaded, the prompt exceeds the usable context, or the queue is full.
     pub fn submit(&mut self, new: NewSequence, now: Duration) -> Result<(), Refusal> {
         self.now = now;
         let context = self.usable_context(&new.model).ok_or(Refusal::UnknownModel)?;
@@ -244,7 +246,7 @@ impl Scheduler {
             return Err(Refusal::ContextExceeded { tokens, context });
         }
         let longest_wait = self.make_room(&new, now)?;
-        // Batch with a cached prompt gets a head start in the queue.
+        // A batch request with a cached prompt gets a head start in the queue.
         let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
         let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
         let waiting = &mut self.waiting[new.class];
@@ -263,21 +265,22 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Makes room for a new sequence in its queue. Returns the longest time that it may wait there.
+    /// Makes room for a new sequence in its queue. Returns the sequence's queue timeout.
     fn make_room(&mut self, new: &NewSequence, now: Duration) -> Result<Duration, Refusal> {
-        // Less urgent sequences do not count: they may stand still for long.
-        let claim = SlotClaim::of(new.class, new.is_unmarked, &new.caching);
+        // Waiting sequences of less urgent classes do not count against the limit, since they may be paused for long.
+        let slot_class = SlotClass::of(new.class, new.is_unmarked, &new.caching);
         let ahead = self.waiting.up_to(new.class).iter().flatten();
-        let waiting =
-            ahead.filter(|(_, id)| claim != SlotClaim::Editor || self.sequences[id].is_editors()).count();
-        // A sequence that was started elsewhere has waited there.
+        let waiting = ahead
+            .filter(|(_, id)| slot_class != SlotClass::Editor || self.sequences[id].is_editors())
+            .count();
+        // A sequence that failed over from another node was already accepted, so it gets the most generous limits.
         let queue = if new.begun {
             QueueBound { capacity: limits::QUEUE.capacity, wait: new.class.max_wait() }
         } else {
             self.queues[new.class]
         };
-        // Sequences that find a free slot do not wait.
-        let slots = slots::slots_left(self, claim) as usize;
+        // Sequences that will find a free slot do not count against the queue's capacity.
+        let slots = slots::slots_left(self, slot_class) as usize;
         if waiting >= queue.capacity + slots {
             let displaced = sharing::displaced_by(self, new).ok_or_else(|| Refusal::QueueFull {
                 capacity: queue.capacity,
@@ -289,7 +292,7 @@ impl Scheduler {
         Ok(queue.wait)
     }
 
-    /// Ends the sequences whose places in a full queue went to other callers, and returns them.
+    /// Ends the sequences that other callers pushed out of a full queue, and returns them.
     pub fn take_displaced(&mut self) -> Vec<SequenceId> {
         let mut displaced = std::mem::take(&mut self.displaced);
         displaced.retain(|id| self.sequences.contains_key(id));
@@ -299,13 +302,14 @@ impl Scheduler {
         displaced
     }
 
-    /// Seconds until a new sequence of a class gets a slot, estimated from recent turnover.
+    /// Seconds until a new sequence of a class gets a slot, estimated from the queue's recent throughput.
     pub fn slot_comes_in(&self, class: Class, now: Duration) -> u32 {
         let waiting = self.waiting[class].len();
         self.turnover[class].seconds_for(waiting + 1, now)
     }
 
-    /// Ends a sequence, wherever it is, and frees its slot at once. Its KV stays cached if a later prompt may use it.
+    /// Ends a waiting or running sequence, and frees its slot at once. Its KV stays cached if a later prompt may use
+    /// it.
     pub fn end(&mut self, id: SequenceId) {
         let sequence = self.sequences.get(&id);
         let keeps_row = sequence.is_some_and(|sequence| sequence.keeps_row && sequence.row.is_some());
@@ -318,7 +322,7 @@ impl Scheduler {
         }
     }
 
-    /// Takes a sequence out of its slot, its KV row and the interrupted step it is in.
+    /// Releases a sequence's KV row, caching it if `keeps_row`, and removes the sequence from any interrupted step.
     pub(crate) fn vacate(&mut self, id: SequenceId, keeps_row: bool) {
         let Some(sequence) = self.sequences.get_mut(&id) else {
             return;
@@ -327,13 +331,13 @@ impl Scheduler {
             return;
         };
         sequence.is_restoring = false;
-        // An interrupted step continues without it, unless it was its last row.
+        // An interrupted step continues without this sequence, or is dropped if it has no other.
         let mut interrupted = None;
         for step in self.parked.values_mut() {
             interrupted = step.rows.extract_if(.., |work| work.id == id).last().or(interrupted);
         }
         self.parked.retain(|_, step| !step.rows.is_empty());
-        // The cache has to know what a queued or interrupted step has written into the row.
+        // Tell the cache what a pipelined or interrupted step has already written into the row.
         if std::mem::take(&mut sequence.is_ahead) {
             self.cache.advance(row, &sequence.tokens);
         } else if let Some(work) = interrupted {
@@ -346,14 +350,16 @@ impl Scheduler {
         }
     }
 
-    /// Records that the engine has fed a sequence's last token already, in a step that was queued ahead.
+    /// Records that the engine has already fed a sequence's last token, in a decode step that it queued ahead
+    /// (pipelined).
     pub fn note_ahead(&mut self, id: SequenceId) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
             sequence.is_ahead = sequence.phase == Phase::Decode;
         }
     }
 
-    /// Whether a sequence depends on the steps that run: it is in a slot, or waits for memory.
+    /// Whether a sequence needs steps to run in order to advance: it is running or waits for memory, and its class is
+    /// not paused.
     pub fn is_served(&self, id: SequenceId) -> bool {
         self.sequences.get(&id).is_some_and(|sequence| {
             let is_paused = self.knobs.class(sequence.class).is_paused();
@@ -361,13 +367,13 @@ impl Scheduler {
         })
     }
 
-    /// Tokens that a sequence may still add.
+    /// Number of tokens that a sequence may still generate.
     pub fn left(&self, id: SequenceId) -> u32 {
         self.sequences.get(&id).map_or(0, |sequence| sequence.left)
     }
 
-    /// Records a step that was carried out, with the token of each row that `emitted` one. Where a KV row is full, its
-    /// sequence waits for a larger one.
+    /// Records a completed step. `emitted` gives the new token of each sequence that produced one. A sequence whose KV
+    /// row is now full is requeued for a larger row.
     pub fn complete(&mut self, step: &Step, emitted: impl Fn(SequenceId) -> u32) {
         self.note_passed(step);
         for work in &step.rows {
@@ -378,7 +384,7 @@ impl Scheduler {
                 continue;
             };
             let done = work.start + work.len;
-            // The row of a stage lacks layers, so no prompt may find its tokens there.
+            // A pipeline stage has the KV of only some layers, so its tokens must not enter the prefix cache.
             if sequence.stage.is_none() {
                 self.cache.advance(row, &sequence.tokens[..done as usize]);
             }
@@ -403,7 +409,7 @@ impl Scheduler {
         }
     }
 
-    /// Counts the prompt tokens of a step for the long prompts that it overtook.
+    /// Adds a step's prefill tokens to the count of each long prompt that the step overtook, to prevent starvation.
     fn note_passed(&mut self, step: &Step) {
         if step.tier != Tier::LongPrompts {
             return;
@@ -418,7 +424,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether an editor has a request here, or is expected to send one.
+    /// Whether an editor's request is queued or running, or is expected soon.
     fn has_editor(&self) -> bool {
         self.now < self.editor_active_until || self.sequences.values().any(Sequence::is_editors)
     }
@@ -428,7 +434,7 @@ impl Scheduler {
         Tier::of(sequence, self.chunk(sequence), is_editor_active)
     }
 
-    /// Whether more urgent work than this step is in a slot or waits for one.
+    /// Whether a sequence that is more urgent than this step is running or waiting.
     pub fn should_yield(&self, step: &Step) -> bool {
         let mut sequences = self.sequences.values();
         sequences.any(|sequence| self.tier(sequence) < step.tier)
@@ -445,21 +451,21 @@ impl Scheduler {
         compose::compose(self, now)
     }
 
-    /// Parks a step between two slices, so that more urgent work can pass. [`Decision::Resume`] offers it again, at
-    /// once when there is none.
+    /// Suspends a step between two time slices, so that more urgent work can run. [`Decision::Resume`] offers the step
+    /// again, at once if there is no such work.
     pub fn interrupt(&mut self, step: Step) {
         assert!(step.is_interruptible(), "steps of the most urgent tier run in one go");
         self.parked.insert(step.tier, step);
     }
 
-    /// Whether a step of this tier is interrupted and some of its rows are left.
+    /// Whether this tier has an interrupted step that still has sequences.
     pub fn is_interrupted(&self, tier: Tier) -> bool {
         self.parked.contains_key(&tier)
     }
 
     pub(crate) fn unpark(&mut self, tier: Tier) -> Option<Step> {
         let mut step = self.parked.remove(&tier)?;
-        // Its rows may have moved while other steps ran.
+        // The sequences' KV may have moved while other steps ran.
         for row in &mut step.rows {
             if let Some(kv_slot) = self.kv_slot(row.id) {
                 row.kv_slot = kv_slot;
@@ -469,12 +475,12 @@ impl Scheduler {
         Some(step)
     }
 
-    /// The running sequences of a step's model that have no row in it.
+    /// The running sequences of a step's model that are not in the step.
     fn sitting_out(&self, step: &Step) -> impl Iterator<Item = (&SequenceId, &Sequence)> {
         self.running().filter(|(id, sequence)| sequence.model == step.model && !step.has_row_of(**id))
     }
 
-    /// Whether a sequence is in an interrupted step: some layers have read more of it than others.
+    /// Whether a sequence is in an interrupted step, so that its layers have KV for different numbers of tokens.
     pub fn is_parked(&self, id: SequenceId) -> bool {
         self.parked.values().any(|step| step.has_row_of(id))
     }
@@ -483,7 +489,7 @@ impl Scheduler {
         self.sequences.iter().filter(|(_, sequence)| sequence.is_running())
     }
 
-    /// Ends the sequences that have waited for too long, and returns them.
+    /// Ends the sequences whose queue timeout has passed, and returns them.
     pub fn expire(&mut self, now: Duration) -> Vec<SequenceId> {
         let waiting = self.waiting.iter().flatten().map(|(_, id)| *id);
         let expired: Vec<SequenceId> = waiting
@@ -510,7 +516,7 @@ impl Scheduler {
         counts
     }
 
-    /// Takes the counters of a class; windows are handed out once.
+    /// Returns the counters of a class, and clears its list of batching windows.
     pub fn take_stats(&mut self, class: Class) -> ClassStats {
         let stats = &mut self.stats[class];
         ClassStats { batches: stats.batches, windows: std::mem::take(&mut stats.windows) }

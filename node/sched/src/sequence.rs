@@ -1,4 +1,4 @@
-//! One sequence as the scheduler sees it.
+//! The scheduler's state for each sequence: its tokens, its phase and its place in the queue.
 
 use std::time::Duration;
 
@@ -11,41 +11,41 @@ use crate::kv_pool::RowId;
 use crate::lookup::Lookup;
 use crate::row_cost::RowCost;
 
-/// Number of a sequence, chosen by the caller, never reused within one engine.
+/// Identifies a sequence. Chosen by the caller, and never reused within one engine.
 pub type SequenceId = u64;
 
-/// A sequence to be scheduled. Times are since an origin of the caller's choice, monotonic.
+/// A sequence to be scheduled.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NewSequence {
     pub id: SequenceId,
     pub model: ModelName,
     pub class: Class,
-    /// Whether its class is only the default, as that of most agents.
+    /// Whether the request named no class and is interactive only by default, like most agents' requests.
     pub is_unmarked: bool,
-    /// The prompt, with the part of the answer that was made elsewhere.
+    /// The prompt, followed by any output that was already generated on another node.
     pub tokens: Vec<u32>,
-    /// Tokens it may add.
+    /// Most tokens to generate.
     pub max_new: u32,
-    /// Whether it was started on another node that was lost, so that its client has part of the answer. It goes first
-    /// in its class, and may wait for as long as a request may take.
+    /// Whether the sequence failed over from a lost node, so that its client has part of the output. It goes first in
+    /// its class, and may wait for as long as a request may take.
     pub begun: bool,
     pub claim: QueueClaim,
     pub caching: Caching,
 }
 
-/// Head start in the queue for batch requests with a mostly cached prompt: no user waits for them, and the cached part
-/// may be evicted before their turn. SGLang orders by the longest cached prefix, without a bound (Zheng et al.,
-/// "SGLang", 2024, section 3). In the simulated day (`sim day`, 70 %) this gives 2 % more answers; a head start of a
-/// minute gives none.
+/// Head start in the queue for batch requests with a mostly cached prompt: no user waits for batch, and the cached part
+/// may be evicted before the request's turn. SGLang orders by the longest cached prefix, without a bound (Zheng et al.,
+/// "SGLang", 2024, section 3). In the simulated day (`sim day`, 70 % load) this completes 2 % more requests; a head
+/// start of one minute gains nothing.
 const HEAD_START: Duration = Duration::from_secs(300);
-/// Divisor of the longest queue wait that bounds the head start, so that overtaken requests do not time out.
+/// The head start is at most the queue timeout divided by this, so that overtaken requests do not time out.
 const HEAD_START_DIVISOR: u32 = 4;
 /// Least number of cached tokens for a head start.
 const HEAD_START_MIN_TOKENS: u32 = 256;
-/// Queue key of sequences that continue an answer: it sorts before all arrival times.
+/// Queue key of sequences that resume their generation. It sorts before all arrival times.
 pub(crate) const RESUMED_QUEUE_KEY: Duration = Duration::ZERO;
 const MIN_ARRIVAL_QUEUE_KEY: Duration = Duration::from_nanos(1);
-/// Tokens of an answer for which a row is reserved. An answer that fills its row gets a larger one.
+/// Output tokens for which KV is reserved at admission. A sequence that fills its KV row gets a larger one.
 pub(crate) const RESERVE_AHEAD_TOKENS: u32 = 1024;
 
 impl NewSequence {
@@ -53,14 +53,14 @@ impl NewSequence {
         is_editors(self.class, self.is_unmarked, &self.caching)
     }
 
-    /// Queue key of a sequence that arrives `now`: the lowest one of a class goes first. `wait` is the longest queue
-    /// wait of the class; `cached` tokens of its prompt are in the prefix cache.
+    /// Queue key of a sequence that arrives `now`; the lowest key of a class goes first. `wait` is the class's queue
+    /// timeout, and `cached` the number of prompt tokens in the prefix cache.
     pub(crate) fn queue_key(&self, now: Duration, wait: Duration, cached: u32) -> Duration {
-        let is_mostly_kept = cached >= HEAD_START_MIN_TOKENS && 2 * cached as usize >= self.tokens.len();
+        let is_mostly_cached = cached >= HEAD_START_MIN_TOKENS && 2 * cached as usize >= self.tokens.len();
         let head_start = HEAD_START.min(wait / HEAD_START_DIVISOR);
         match self.class {
             _ if self.begun => RESUMED_QUEUE_KEY,
-            Class::Batch if is_mostly_kept => now.saturating_sub(head_start).max(MIN_ARRIVAL_QUEUE_KEY),
+            Class::Batch if is_mostly_cached => now.saturating_sub(head_start).max(MIN_ARRIVAL_QUEUE_KEY),
             _ => now.max(MIN_ARRIVAL_QUEUE_KEY),
         }
     }
@@ -70,26 +70,26 @@ fn is_editors(class: Class, is_unmarked: bool, caching: &Caching) -> bool {
     class == Class::Interactive && !is_unmarked && !caching.is_one_off()
 }
 
-/// Where a sequence is.
+/// The phase of a sequence's life cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Not in a slot.
+    /// Queued, without a slot.
     Waiting,
-    /// In a slot; this many tokens of its text are in the KV cache, the next ones are known.
+    /// Admitted, and prefilling its known tokens.
     Prefill {
         /// Tokens in the KV cache.
         done: u32,
     },
-    /// In a slot; each step adds one token.
+    /// Admitted, and generating one token per step.
     Decode,
 }
 
-/// What sets a sequence apart that computes only a range of layers.
+/// The extra state of a pipeline stage: a sequence that prefills only a range of layers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stage {
-    /// Of those layers.
+    /// KV cost of the stage's layers.
     pub(crate) cost: RowCost,
-    /// Position beyond which no step goes.
+    /// Position up to which the stage may prefill so far.
     pub(crate) limit: u32,
 }
 
@@ -99,54 +99,55 @@ pub(crate) struct Sequence {
     pub(crate) class: Class,
     pub(crate) is_unmarked: bool,
     pub(crate) claim: QueueClaim,
-    /// Known tokens: the prompt, and what was emitted so far.
+    /// The known tokens: the prompt, and the output so far.
     pub(crate) tokens: Vec<u32>,
-    /// Number of tokens that it arrived with.
+    /// Number of tokens that the sequence arrived with.
     pub(crate) prompt_len: u32,
     pub(crate) caching: Caching,
-    /// Its KV row, while it runs.
+    /// The sequence's KV row, while it runs.
     pub(crate) row: Option<RowId>,
-    /// Whether its row is cached when it ends.
+    /// Whether the sequence's KV enters the prefix cache when it ends.
     pub(crate) keeps_row: bool,
-    /// Whether the engine has fed its last known token already, in a step that was queued ahead.
+    /// Whether the engine has already fed the last known token, in a decode step that it queued ahead (pipelined).
     pub(crate) is_ahead: bool,
-    /// Whether the engine is filling its row from disk or from another node.
+    /// Whether the engine is restoring the sequence's KV from disk or from another node.
     pub(crate) is_restoring: bool,
-    /// Whether it waits for memory.
+    /// Whether the sequence is queued for lack of KV memory.
     pub(crate) is_blocked: bool,
-    /// Whether another caller has taken the memory that it waited for. A second time could starve it.
+    /// Whether fair sharing has given another caller the memory that this sequence waited for. That may happen only
+    /// once, to prevent starvation.
     pub(crate) has_yielded_memory: bool,
-    /// The sequence that waited for memory when this one was admitted.
+    /// The sequence waiting for memory that this one overtook at admission.
     pub(crate) overtook: Option<SequenceId>,
-    /// Tokens it may still add.
+    /// Number of tokens that the sequence may still generate.
     pub(crate) left: u32,
     pub(crate) phase: Phase,
     /// Lower keys are admitted first; see [`Sequence::requeue`].
     pub(crate) queue_key: Duration,
     pub(crate) arrived: Duration,
-    /// Time at which it last entered the queue.
+    /// Time at which the sequence last entered the queue.
     pub(crate) queued: Duration,
-    /// Time at which it ends if it still waits.
+    /// Time at which the sequence times out if it is still queued.
     pub(crate) expires: Duration,
-    /// Order of admission, the larger the later.
+    /// Serial number of the sequence's latest admission; 0 before the first.
     pub(crate) admitted: u64,
-    /// Tokens of other long prompts that were read while this one waited in its slot.
+    /// Tokens of other long prompts that were prefilled while this admitted one waited.
     pub(crate) passed: u32,
-    /// Positions at which a step has to end.
+    /// Positions at which a prefill chunk has to end, so that a checkpoint can be taken.
     pub(crate) cuts: Vec<Cut>,
-    /// Index of its first image that lacks features.
+    /// Index of the first image that is not encoded yet.
     pub(crate) ready_images: usize,
-    /// Bytes that the vision tower needs beside its next row.
+    /// Bytes that the vision tower needs at the sequence's next admission.
     pub(crate) reserve: u64,
-    /// Bytes that its current row was admitted beside, for the vision tower.
+    /// Bytes that were set aside for the vision tower at the sequence's current admission.
     pub(crate) promised_reserve: u64,
-    /// Index of its tokens, from the first step that may have drafts.
+    /// N-gram index for drafting, built at the first step that may speculate.
     pub(crate) lookup: Option<Lookup>,
     pub(crate) stage: Option<Stage>,
 }
 
 impl Sequence {
-    /// A sequence that enters the queue `now`. Its tokens are fewer than the `context` of its model.
+    /// Creates a sequence that enters the queue `now`. It must have fewer tokens than the `context` of its model.
     pub(crate) fn waiting(
         new: NewSequence,
         context: u32,
@@ -191,28 +192,28 @@ impl Sequence {
         self.tokens.len() as u32
     }
 
-    /// Returns a preempted sequence to the queue, before new arrivals, cached or not.
+    /// Returns a preempted sequence to the queue, ahead of new arrivals, even those with a head start.
     pub(crate) fn requeue(&mut self, now: Duration) {
         self.phase = Phase::Waiting;
         self.queued = now;
-        // The queue timeout covers the wait for the first slot only.
+        // The queue timeout applies only to the wait for the first admission.
         self.expires = now + self.class.max_wait();
         let before_others = self.arrived.saturating_sub(HEAD_START).max(MIN_ARRIVAL_QUEUE_KEY);
         self.queue_key = self.queue_key.min(before_others);
     }
 
-    /// Returns a sequence that needs another KV row to the queue, before all others.
+    /// Returns a sequence that needs another KV row to the very front of the queue.
     pub(crate) fn requeue_first(&mut self, now: Duration) {
         self.requeue(now);
         self.queue_key = RESUMED_QUEUE_KEY;
     }
 
-    /// Tokens its KV row must hold.
+    /// Number of tokens that the sequence's KV row must have room for.
     pub(crate) fn need(&self) -> u32 {
         self.known() + self.left.min(RESERVE_AHEAD_TOKENS)
     }
 
-    /// Tokens in the KV cache while it prefills.
+    /// Number of prefilled tokens; `None` outside the prefill phase.
     pub(crate) fn prefilled(&self) -> Option<u32> {
         match self.phase {
             Phase::Prefill { done } => Some(done),
@@ -220,13 +221,15 @@ impl Sequence {
         }
     }
 
-    /// Known tokens that one step may read after the first `done`.
+    /// Number of tokens that one step may prefill after the first `done`: up to the next checkpoint, or the prompt's
+    /// end.
     pub(crate) fn readable(&self, done: u32) -> u32 {
         let cuts = self.cuts.iter().map(|cut| cut.position);
         cuts.filter(|cut| *cut > done).fold(self.known(), u32::min) - done
     }
 
-    /// Known tokens after the first `done` that precede an image without features, or the limit of a stage.
+    /// Number of tokens after the first `done` that are ready for prefill: up to the first unencoded image, or the
+    /// limit of a pipeline stage.
     pub(crate) fn ready_tokens(&self, done: u32) -> u32 {
         if let Some(stage) = self.stage {
             return stage.limit.min(self.known()).saturating_sub(done);
@@ -236,19 +239,19 @@ impl Sequence {
         awaited.map_or(self.known(), |image| image.start).saturating_sub(done)
     }
 
-    /// Whether it is in a slot, and has images to prefill.
+    /// Whether the sequence is admitted, and has images left to prefill.
     pub(crate) fn has_images_left(&self) -> bool {
         let last = self.prefilled().zip(self.caching.images.last());
         last.is_some_and(|(done, image)| done < image.end)
     }
 
-    /// Whether its prefill waits for a restore, for the features of an image or at the limit of a stage.
+    /// Whether the prefill is waiting for restored KV, for an image to be encoded, or at the limit of a pipeline stage.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_restoring || self.prefilled().is_some_and(|done| self.ready_tokens(done) == 0)
     }
 
-    /// Length of a step that has room for `len` tokens after `done`. It ends before an image that it would split, unless
-    /// it begins with that image.
+    /// Adjusts a chunk of `len` tokens after `done` so that it splits no image. The chunk ends before such an image, or
+    /// grows if it begins with that image.
     pub(crate) fn step_len(&self, done: u32, len: u32) -> u32 {
         match split_by(&self.caching.images, done + len) {
             None => len,

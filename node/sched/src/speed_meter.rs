@@ -1,6 +1,6 @@
-//! Learns how fast this machine runs a model, for routing between machines. So it measures what would be the same for
-//! any request: steps of prompts alone, and steps of one answer without drafts from its own text. A batch job has few
-//! of either, so steps in which prompts outweigh the answers beside them stand in until then.
+//! Measures how fast this machine runs a model, for routing between machines. To be comparable, it uses only steps that
+//! would be alike for any request: pure prefill steps, and decode steps of a single sequence without n-gram drafts. A
+//! batch job has few of either, so mixed steps that are mostly prefill stand in until a pure prefill is measured.
 
 use std::time::Duration;
 
@@ -10,28 +10,29 @@ use crate::draft_depth::Source;
 use crate::prefill_cost::{MIN_CHUNK_TOKENS, PrefillCost};
 use crate::step::{RowWork, Step};
 
-/// Seconds of work that an average covers.
+/// Seconds of work that a moving average covers.
 const MEMORY_S: f64 = 10.0;
-/// Seconds of work from which an average may count as the best one.
+/// Seconds of work after which an average is settled, and may be recorded as the best one.
 const SETTLED_S: f64 = 2.0;
-/// Factor on the expected time beyond which a step has stalled. A step whose drafts all fail takes up to that.
+/// Samples are capped at this multiple of their expected time, so that a stall hardly counts. A step whose drafts are
+/// all rejected stays within it.
 const STALL_FACTOR: f64 = 4.0;
-/// Time without a sample after which the best average counts. Otherwise a machine that was slow once would get no more
-/// requests, and so never show that it has recovered.
+/// Time without a sample after which the best average is reported. Otherwise a machine that was slow once would get no
+/// more requests, and so never show that it has recovered.
 const STALE_AFTER: Duration = Duration::from_secs(600);
-/// Tokens beside which the loading of kernels is small, so that one sample of them counts.
+/// Tokens from which a single sample is trusted, because loading kernels is then a small part of its time.
 const TRUSTED_TOKENS: f64 = 512.0;
-/// Tokens below which the fixed cost of a step is much of its time.
+/// A prefill chunk with fewer tokens counts as short: the fixed cost of a step is much of its time.
 const LONG_CHUNK_TOKENS: f64 = 128.0;
-/// Tokens from which a step of prompts and answers is bound by arithmetic.
+/// Tokens from which a step of mixed prefill and decode is compute-bound.
 const MIXED_STEP_TOKENS: u32 = 64;
-/// Part of a short chunk's time that is assumed to grow with its tokens. Too low a guess brings a long prompt, which
-/// corrects it; too high a one keeps long prompts away.
+/// Share of a short chunk's time that is assumed to scale with its tokens. A low guess attracts a long prompt, whose
+/// measurement corrects it, while a high one would keep long prompts away.
 const SHORT_CHUNK_SHARE: f64 = 0.5;
-/// Context from which attention slows an answer so much that its steps compare badly with another machine's.
+/// Context length from which attention slows decoding so much that its speed is not comparable between machines.
 const LONG_CONTEXT: u32 = 8192;
 
-/// Measurements of one model.
+/// The measured prefill and decode speeds of one model.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SpeedMeter {
     long_chunks: Average,
@@ -42,7 +43,7 @@ pub(crate) struct SpeedMeter {
 }
 
 impl SpeedMeter {
-    /// Learns from a whole step, in which so many drafts were `accepted`.
+    /// Records the time of a whole step, in which `accepted` draft tokens were accepted.
     pub(crate) fn note(
         &mut self,
         step: &Step,
@@ -53,7 +54,7 @@ impl SpeedMeter {
     ) {
         match &step.rows[..] {
             [] => {}
-            // How many looked-up drafts are right depends on the text, not on the machine.
+            // Steps with n-gram drafts are skipped, since their acceptance depends on the text and not on the machine.
             [row] if row.len == 1 && row.emits && step.drafting.source != Some(Source::Lookup) => {
                 let average =
                     if row.start < LONG_CONTEXT { &mut self.short_contexts } else { &mut self.long_contexts };
@@ -77,7 +78,7 @@ impl SpeedMeter {
         }
     }
 
-    /// Seconds of a prompt token without context at the best settled speed, or else at the latest one.
+    /// Seconds per prompt token at zero context: the best sustained speed, or else the latest one.
     pub(crate) fn best_prefill_s(&self, now: Duration) -> Option<f64> {
         self.long_chunks.best.or(self.long_chunks.rate(now)).or(self.short_chunks.rate(now))
     }
@@ -88,7 +89,8 @@ impl SpeedMeter {
 
     pub(crate) fn speed(&self, cost: PrefillCost, now: Duration) -> ModelSpeed {
         let (short, long) = (self.short_contexts.rate(now), self.long_contexts.rate(now));
-        // A machine that serves only agents may have its last short context from days ago.
+        // Prefer the speed at short contexts, unless it is stale: a machine that serves only agents may have seen none
+        // for days.
         let is_outdated = self.long_contexts.last > self.short_contexts.last + STALE_AFTER;
         let decode = if is_outdated { long.or(short) } else { short.or(long) };
         let nanoseconds = |seconds: f64| (seconds * 1e9).round() as u64;
@@ -101,12 +103,12 @@ impl SpeedMeter {
     }
 }
 
-/// The tokens without context that take as long as these rows.
+/// The number of tokens at zero context that would take as long as this step's tokens.
 fn weighed_tokens(rows: &[RowWork], cost: PrefillCost) -> f64 {
     rows.iter().map(|row| f64::from(row.len) * cost.relative(row.start + row.len / 2)).sum()
 }
 
-/// Seconds per token of the latest work.
+/// A moving average of seconds per token.
 #[derive(Debug, Clone, Copy, Default)]
 struct Average {
     seconds: f64,
@@ -114,7 +116,7 @@ struct Average {
     samples: u32,
     /// Time of the latest sample.
     last: Duration,
-    /// The lowest settled average.
+    /// The lowest seconds per token that were sustained for `SETTLED_S`.
     best: Option<f64>,
 }
 
@@ -123,7 +125,7 @@ impl Average {
         if seconds <= 0.0 {
             return;
         }
-        // The first step includes the loading of its kernels, and a stale average says nothing of the present.
+        // Restart if the average is stale, or if this sample beats the first one, which included loading kernels.
         let beats_first = self.samples == 1 && seconds * self.tokens < self.seconds * tokens;
         if self.is_stale(now) || beats_first {
             self.forget(tokens, now);
@@ -143,7 +145,8 @@ impl Average {
         self.tokens *= kept;
     }
 
-    /// Drops a first sample. Of several, it keeps what is reported now, with the weight of the next sample's tokens.
+    /// Restarts the average. A single sample is dropped. Several are replaced by the currently reported rate, weighted
+    /// like one sample of `tokens`.
     fn forget(&mut self, tokens: f64, now: Duration) {
         (self.seconds, self.tokens) = match self.rate(now).filter(|_| self.samples > 1) {
             Some(rate) => (rate * tokens, tokens),
@@ -197,7 +200,7 @@ mod tests {
         }
     }
 
-    /// A step of rows with these starts and lengths.
+    /// A step with one sequence for each pair of start position and length.
     fn step(rows: &[(u32, u32)]) -> Step {
         let row = |&(start, len): &(u32, u32)| RowWork {
             id: 1,
@@ -263,7 +266,7 @@ mod tests {
         let mut engine = Engine::default();
         let mut total_ms = 0;
         for start in (0..8000).step_by(1000) {
-            // 1 ms a token without context, and 1 ms more for each 1,000 tokens of it.
+            // A token takes 1 ms at zero context, and 1 ms more for each 1,000 tokens of context.
             let ms = u64::from(start) + 1500;
             engine.run(1, &step(&[(start, 1000)]), ms, 0);
             assert_eq!(engine.prefill_us(), Some(1000), "{start}");

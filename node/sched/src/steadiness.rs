@@ -1,7 +1,8 @@
-//! Speed of steps relative to earlier ones of the same kind: shows when a chip throttles, whatever its sensors say.
+//! Detects thermal throttling without sensors, by comparing the time of steps with that of earlier, similar steps.
 //!
-//! Steps are compared if they have the same model, class, numbers of decoding rows, prompt tokens and drafts, and
-//! about the same context: these take equally long. Prompts come in chunks of one size, so there are enough of these.
+//! Steps are of the same *kind* if they have the same model, class, numbers of decodes, prompt tokens and drafts, and
+//! about the same context. Such steps should take equally long. Prefill chunk sizes repeat, so there are enough of
+//! them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,35 +13,36 @@ use crate::step::Step;
 
 /// Period that the reported speed covers.
 const SPEED_WINDOW: Duration = Duration::from_secs(30);
-/// Steps are summed up over this period, so that the window has a bounded number of buckets.
+/// Steps are summed over this period, so that the window has a bounded number of buckets.
 const BUCKET_DURATION: Duration = Duration::from_secs(1);
-/// Least time in steps for a result, in seconds.
+/// Least total step time in the window for a speed to be reported, in seconds.
 const MIN_MEASURED_S: f64 = 2.0;
-/// Number of steps from which the usual time of a kind is learned.
+/// Number of steps from which the baseline time of a kind of step is learned.
 const BASELINE_STEPS: usize = 20;
-/// Maximum number of kinds of steps; beyond it the least recently seen one is dropped.
+/// Most kinds of step that are tracked. Beyond that, the least recently seen kind is dropped.
 const MAX_STEP_KINDS: usize = 1024;
-/// The usual time starts as the lower quartile of the first steps of a kind, and stays one: each second of slower steps
-/// raises it by this share, so that half an hour of slow steps becomes usual, and each second of faster ones lowers it
-/// by three times as much.
+/// Drift of a baseline, which tracks the lower quartile of step times. Each second of slower steps raises it by this
+/// share, so that half an hour of slow steps becomes the norm. Each second of faster steps lowers it by three times as
+/// much.
 const BASELINE_DRIFT_PER_S: f64 = 0.000_2;
 
-/// Key of steps that take equally long.
+/// The properties that determine a step's time. Steps of the same kind should take equally long.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct StepKind {
     model: ModelName,
-    /// Less urgent ones run in slices.
+    /// The class matters because less urgent steps are split into time slices.
     class: Class,
-    /// Counts only the rows that decode.
+    /// Number of decoding sequences.
     rows: usize,
     /// Size of the prefill, in prompt tokens.
     prefill: u32,
     drafted: u32,
-    /// Context in eighths of a power of two: within one, the tokens that are read differ by a tenth.
+    /// Logarithmic bucket of the context length, eight per doubling. Contexts within a bucket differ by at most a
+    /// tenth.
     context: u32,
 }
 
-/// Usual time of a kind of steps.
+/// The usual time of one kind of step.
 #[derive(Debug, Clone)]
 enum Baseline {
     /// Times of the first steps, in seconds.
@@ -50,8 +52,8 @@ enum Baseline {
 }
 
 impl Baseline {
-    /// Learns from a step, and returns its usual time. `upper_bound` is a bound from steps with a little less or more context,
-    /// so that a chip which throttles does not teach what is usual.
+    /// Records a step, and returns the baseline time once it is known. `upper_bound` comes from steps with similar
+    /// context lengths, and keeps an already throttled chip from setting a slow baseline.
     fn note(&mut self, seconds: f64, upper_bound: f64) -> Option<f64> {
         match self {
             Baseline::Learning(first) => {
@@ -74,7 +76,7 @@ impl Baseline {
     }
 }
 
-/// Usual and actual time of the steps in a part of the window, in seconds.
+/// Total baseline time and total actual time of the steps in one part of the window, in seconds.
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
     began: Duration,
@@ -84,13 +86,13 @@ struct Bucket {
 
 #[derive(Debug, Clone, Default)]
 pub struct Steadiness {
-    /// Usual times, and when each kind was last seen.
+    /// The baseline of each kind of step, and when that kind was last seen.
     kinds: BTreeMap<StepKind, (Baseline, Duration)>,
     buckets: VecDeque<Bucket>,
 }
 
 impl Steadiness {
-    /// Records the time of a step on the device, without waiting for others.
+    /// Records a step's time on the device, which excludes waiting for other steps.
     pub fn note(&mut self, step: &Step, took: Duration, now: Duration) {
         let seconds = took.as_secs_f64();
         if seconds <= 0.0 {
@@ -129,7 +131,7 @@ impl Steadiness {
         self.forget_old(now);
     }
 
-    /// Speed of the latest steps in percent of the usual one; `None` while too few can be compared.
+    /// Speed of recent steps in percent of their baseline; `None` while too few steps have a baseline.
     pub fn percent(&mut self, now: Duration) -> Option<u32> {
         self.forget_old(now);
         let took: f64 = self.buckets.iter().map(|bucket| bucket.took).sum();
@@ -137,13 +139,13 @@ impl Steadiness {
         (took >= MIN_MEASURED_S).then(|| (100.0 * usual / took).round() as u32)
     }
 
-    /// Forgets a model that is gone.
+    /// Drops the baselines of an unloaded model.
     pub fn forget(&mut self, model: &ModelName) {
         self.kinds.retain(|kind, _| kind.model != *model);
     }
 
-    /// Upper bound of a kind's usual time, from the neighbouring kinds: less context makes steps no slower, and more
-    /// context slows them by no larger factor than it grows itself.
+    /// Upper bound of a baseline, from the neighbouring context buckets: a shorter context is never slower, and time
+    /// grows at most in proportion to the context.
     fn upper_bound(&self, kind: &StepKind) -> f64 {
         let known = |context: u32, times: f64| {
             let next = StepKind { context, ..kind.clone() };
@@ -219,7 +221,7 @@ mod tests {
         let four = step(4, 1000, 1).ok_or("no step")?;
         let speed = run(&mut steady, &four, 20, 60, &mut now);
         assert!(speed.is_some_and(|percent| percent > 85), "{speed:?}");
-        // More rows take longer, which is no slowdown.
+        // A larger batch takes longer, which does not count as a slowdown.
         let eight = step(8, 1000, 1).ok_or("no step")?;
         let speed = run(&mut steady, &eight, 40, 60, &mut now);
         assert!(speed.is_some_and(|percent| percent > 85), "{speed:?}");
@@ -227,7 +229,7 @@ mod tests {
         assert!(speed.is_some_and(|percent| (50..65).contains(&percent)), "{speed:?}");
         let speed = run(&mut steady, &four, 34, 3600, &mut now);
         assert!(speed.is_some_and(|percent| percent > 80), "{speed:?}");
-        // A slowdown also shows while answers grow.
+        // A slowdown is also detected while the context grows.
         let (mut steady, mut now) = (Steadiness::default(), Duration::ZERO);
         for start in [1000, 1100, 1200] {
             let some = step(4, start, 1).ok_or("no step")?;

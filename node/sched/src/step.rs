@@ -11,23 +11,24 @@ use crate::kv_pool::KvSlot;
 use crate::sequence::SequenceId;
 use crate::tier::Tier;
 
-/// One pass of one model over some rows.
+/// A forward pass of one model over a batch of sequences.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Step {
-    /// The most urgent class among its rows.
+    /// The most urgent class among the step's sequences.
     pub class: Class,
-    /// At most one step of each tier is interrupted.
+    /// The step's level of urgency. At most one step of each tier is interrupted at a time.
     pub tier: Tier,
     pub model: ModelName,
-    /// Ordered by slab and row.
+    /// The work for each sequence, ordered by KV location.
     pub rows: Vec<RowWork>,
-    /// Running sequences of this model that take no part.
+    /// Running sequences of this model that are not in the step.
     pub paused: Vec<SequenceId>,
     pub drafting: Drafting,
 }
 
 impl Step {
-    /// Whether the engine should check for more urgent work during the step, see [`Scheduler::interrupt`](crate::Scheduler::interrupt).
+    /// Whether the engine should check for more urgent work during the step; see
+    /// [`Scheduler::interrupt`](crate::Scheduler::interrupt).
     pub fn is_interruptible(&self) -> bool {
         self.tier != Tier::Interactive
     }
@@ -36,22 +37,22 @@ impl Step {
         self.rows.iter().any(|row| row.id == id)
     }
 
-    /// Prompt tokens in it.
+    /// Number of prefill tokens in the step.
     pub fn prefill(&self) -> u32 {
         self.rows.iter().map(|row| row.len).filter(|len| *len > 1).sum()
     }
 
-    /// Drafted tokens in it.
+    /// Number of draft tokens in the step.
     pub fn drafted(&self) -> u32 {
         self.rows.iter().map(|row| row.drafts.len() as u32).sum()
     }
 
-    /// Tokens that are attended to.
+    /// Total context length of the step's sequences.
     pub fn context(&self) -> u64 {
         self.rows.iter().map(|row| u64::from(row.start + row.len)).sum()
     }
 
-    /// Its largest launch of attention, if at most `attention_part` queries attend at once.
+    /// The step's largest attention kernel launch, if each launch has at most `attention_part` queries.
     pub fn largest_launch(&self, attention_part: Option<u32>) -> Option<Launch> {
         let launches = self.rows.iter().map(|row| Launch {
             sequence: row.id,
@@ -61,7 +62,8 @@ impl Step {
         launches.max_by_key(|launch| u64::from(launch.queries) * u64::from(launch.keys))
     }
 
-    /// Measurement to report for a step with interactive prompt tokens that took this long on the device.
+    /// The measurement to report for a step that `took` this long on the device; `None` unless it is an interactive
+    /// step with prefill tokens.
     pub fn prompt(&self, took: Duration) -> Option<PromptStep> {
         let tokens = self.prefill();
         (self.class == Class::Interactive && tokens > 0).then(|| PromptStep {
@@ -73,29 +75,29 @@ impl Step {
     }
 }
 
-/// One row of a step.
+/// A single sequence's work in a step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RowWork {
     pub id: SequenceId,
     pub kv_slot: KvSlot,
     /// Position of the first token that is fed.
     pub start: u32,
-    /// Known tokens that are fed.
+    /// Number of known tokens that are fed, without drafts.
     pub len: u32,
-    /// Whether the step yields a new token: the last known token is fed.
+    /// Whether the step produces a new token, because the last known token is fed.
     pub emits: bool,
-    /// Guesses of the next tokens, which are fed after the known ones. Those of a drafter have their values only at the
-    /// end of the step.
+    /// Draft tokens, which are fed after the known ones. Drafts from an MTP head or draft model are placeholders until
+    /// the step ends.
     pub drafts: Vec<u32>,
 }
 
 impl RowWork {
-    /// Tokens that are fed, with drafts.
+    /// Number of tokens that are fed, including drafts.
     pub fn fed(&self) -> u32 {
         self.len + self.drafts.len() as u32
     }
 
-    /// Whether its KV row has no room for another token after it.
+    /// Whether the sequence's KV row is full after this step.
     pub fn fills_place(&self) -> bool {
         self.start + self.len >= self.kv_slot.capacity
     }

@@ -1,24 +1,26 @@
-//! How urgent work is: its class, and within the interactive class whether it is marked and nearly done.
+//! Subdivides the priority classes into tiers. Interactive work is split by whether it is an editor's, and by how much
+//! prefill is left.
 
 use pomona_common::Class;
 
 use crate::sequence::{Phase, Sequence};
 
-/// Prompt tokens that run beside answers in one go, at most.
+/// Most prefill tokens that share an uninterruptible step with interactive decodes.
 const MAX_SHARED_PREFILL_TOKENS: u32 = 256;
 
 /// A level of urgency, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tier {
-    /// Interactive answers that are being written, and prompts that one step finishes.
+    /// Interactive decodes, and interactive prompts that one step can finish.
     Interactive,
-    /// The same of unmarked requests while an editor is active. Their steps run in slices, so that a keystroke does not
-    /// wait for an agent's step. A step with long drafts runs here at any time.
+    /// Decodes and short prompts of agents (requests that name no class) while an editor is active. These steps are
+    /// interruptible, so that a keystroke does not wait for an agent's step. A step with long drafts always runs here.
     Unmarked,
-    /// Interactive prompts with more left than one step finishes. Their steps run in slices like those of other
-    /// classes, so that a colleague's long prompt is not felt.
+    /// Interactive prompts that need more than one further step. These steps are interruptible, so that one user's long
+    /// prompt does not delay others.
     LongPrompts,
-    /// A range of layers of a prompt that several engines prefill together. Its steps have one row.
+    /// A pipeline stage: a range of layers of a prompt that several engines prefill together. Each step has one
+    /// sequence.
     Stage,
     Background,
     Batch,
@@ -29,8 +31,8 @@ impl Tier {
     pub(crate) const ALL: [Self; Self::COUNT] =
         [Self::Interactive, Self::Unmarked, Self::LongPrompts, Self::Stage, Self::Background, Self::Batch];
 
-    /// `chunk` is how many tokens of the sequence's prompt one step may read: half of that may run beside answers in one
-    /// go, so that two such prompts fit a step. On GPUs chunks are longer, but answers stand still for no longer prompts.
+    /// The tier of a sequence whose prefill chunk size is `chunk`. A prompt is short if at most half a chunk is left,
+    /// so that two of them fit in a step. The cap keeps a GPU's large chunks from stalling decodes.
     pub(crate) fn of(sequence: &Sequence, chunk: u32, is_editor_active: bool) -> Self {
         match (sequence.class, sequence.phase) {
             _ if sequence.stage.is_some() => Self::Stage,
@@ -46,7 +48,7 @@ impl Tier {
         }
     }
 
-    /// The tier in which the vision tower works for a class.
+    /// The tier in which the vision tower runs for a sequence of this class.
     pub(crate) const fn of_tower(class: Class) -> Self {
         match class {
             Class::Interactive => Self::LongPrompts,

@@ -1,4 +1,7 @@
-//! Decisions of the engine's tuner: when it runs, which variant wins, and what a record says.
+//! Decisions of the engine's auto-tuner: when it runs, which variants win, and what its stored record says.
+//!
+//! A *variant* is an optional kernel or fast path. A *trial* checks its results and times it, and a *session* is a
+//! period of idle time in which trials run.
 
 mod stalls;
 
@@ -10,18 +13,19 @@ use pomona_common::machine::tuning::{StepTime, TuningKey, TuningRecord, Verdict}
 
 pub use stalls::{StallWatch, slow_from};
 
-/// Time without requests before a session. An agent's next turn usually comes sooner.
+/// Idle time before a tuning session starts. An agent's next request usually comes sooner.
 const IDLE_DELAY: Duration = Duration::from_secs(60);
-/// The same after a load, when the KV cache is still empty.
+/// Idle time before a tuning session starts after a model load. It is shorter, since the KV cache is still empty.
 const LOAD_DELAY: Duration = Duration::from_secs(5);
 const MAX_SESSION: Duration = Duration::from_secs(60);
-/// Rest after a session, as a multiple of its length.
+/// Pause after a tuning session, as a multiple of its length.
 const REST_FACTOR: u32 = 4;
-/// Gain or loss below which a variant's default stands, since times scatter.
+/// A variant keeps its default setting unless it changes the speed by more than this, since timings are noisy.
 const MARGIN: f64 = 0.02;
-/// Failed trials after which a variant is blamed. The first may have been a kill, or a shortage of memory.
+/// Failed trials after which a kernel variant is disabled. The first failure may be due to a kill, or a shortage of
+/// memory.
 const MAX_FAILED_TRIALS: u32 = 2;
-/// The checks of variants that are on come first, then the largest expected gain for a trial's time.
+/// Order of the tuning trials: variants that are on by default first, then by expected gain per trial time.
 const TRIAL_ORDER: [FastPath; FastPath::VARIANTS.len()] = [
     FastPath::DeltaKernel,
     FastPath::JoinedExperts,
@@ -32,7 +36,7 @@ const TRIAL_ORDER: [FastPath; FastPath::VARIANTS.len()] = [
     FastPath::ForcedAttention,
 ];
 
-/// Times at which the tuner may run.
+/// Decides when the tuner may run.
 #[derive(Debug, Clone, Default)]
 pub struct TuningPace {
     is_allowed: bool,
@@ -41,7 +45,7 @@ pub struct TuningPace {
 }
 
 impl TuningPace {
-    /// Sets whether the machine's power allows tuning.
+    /// Sets whether the machine's power state allows tuning.
     pub fn allow(&mut self, is_allowed: bool, now: Duration) {
         self.is_allowed = is_allowed;
         if !is_allowed {
@@ -59,7 +63,7 @@ impl TuningPace {
         self.not_before = self.not_before.max(now + LOAD_DELAY);
     }
 
-    /// Whether a slice of a trial may run now. The first one begins a session.
+    /// Whether a time slice of a tuning trial may run now. The first slice begins a session.
     pub fn begin_slice(&mut self, now: Duration) -> bool {
         if self.session_began.is_some_and(|began| now >= began + MAX_SESSION) {
             self.end_session(now);
@@ -78,10 +82,10 @@ impl TuningPace {
     }
 }
 
-/// Times of one kind of step, in seconds a token.
+/// Timings of one kind of step with and without a kernel variant, in seconds per token.
 #[derive(Debug, Clone, Default)]
 pub struct Samples {
-    /// Tokens of this kind in a typical turn.
+    /// Number of tokens that this kind of step processes in a typical request.
     pub weight: f64,
     pub without: Vec<f64>,
     pub with: Vec<f64>,
@@ -93,7 +97,7 @@ impl Samples {
     }
 }
 
-/// Judges a variant that computes correctly by the median times of a typical turn.
+/// Judges whether a correct kernel variant is faster, by the median timings weighted for a typical request.
 pub fn judge(samples: &[Samples], is_default: bool) -> Verdict {
     let turn = |times: fn(&Samples) -> &Vec<f64>| -> f64 {
         samples.iter().map(|kind| kind.weight * median(times(kind))).sum()
@@ -111,19 +115,19 @@ fn median(times: &[f64]) -> f64 {
     times.get(times.len() / 2).copied().unwrap_or(0.0)
 }
 
-/// The variants of one model shape.
+/// The tuning state of the kernel variants for one model shape.
 #[derive(Debug, Clone)]
 pub struct Tuning {
     record: TuningRecord,
-    /// The variants that the model has, and whether each is used until it is measured.
+    /// The variants that apply to the model, each with whether it is on by default.
     candidates: BTreeMap<FastPath, bool>,
-    /// Those of them that get no trial, and are used unless they are faulty.
+    /// Variants that are forced on: they get no trial, and are used unless they are faulty.
     forced: BTreeSet<FastPath>,
 }
 
 impl Tuning {
-    /// Continues a stored record if that has this key. A trial that it shows as running has crashed. Of another build's
-    /// record only the stalls count: no trial would find them again.
+    /// Continues a stored record if it has this key. A trial that the record shows as running counts as a crash. From
+    /// another build's record only the stall verdicts are kept, since no trial would find them again.
     pub fn open(stored: Option<TuningRecord>, key: TuningKey, candidates: BTreeMap<FastPath, bool>) -> Self {
         let same_chip = stored.iter().filter(|record| record.key.chip == key.chip);
         let verdicts = same_chip.flat_map(|record| record.verdicts.clone());
@@ -160,7 +164,8 @@ impl Tuning {
         self.update();
     }
 
-    /// The variants whose trial may run, in their order. The attention kernel waits for its rival, folded attention.
+    /// The variants whose trial may run, in order. The attention kernel waits for the verdict on folded attention,
+    /// since it has to beat the better alternative.
     pub fn due(&self) -> impl Iterator<Item = FastPath> {
         let pending = &self.record.pending;
         let has_rival = pending.contains(&FastPath::FoldedAttention);
@@ -168,7 +173,7 @@ impl Tuning {
         variants.filter(move |variant| *variant != FastPath::AttentionKernel || !has_rival)
     }
 
-    /// Keeps a step of the trial of a variant on probation that is about to win.
+    /// Stores a step time from a winning trial, as the reference for detecting later stalls of the variant.
     pub fn set_step_time(&mut self, variant: FastPath, time: StepTime) {
         self.record.step_times.insert(variant, time);
     }
@@ -177,12 +182,12 @@ impl Tuning {
         self.candidates.get(&variant) == Some(&true)
     }
 
-    /// Returns whether that has changed.
+    /// Records which variant's trial is running. Returns whether that changed the record.
     pub fn set_running(&mut self, variant: Option<FastPath>) -> bool {
         std::mem::replace(&mut self.record.running, variant) != variant
     }
 
-    /// Counts a trial that did not end. The verdict holds once that repeats.
+    /// Counts a trial that did not finish. The verdict is recorded only once the failure repeats.
     pub fn note_failure(&mut self, variant: FastPath, verdict: Verdict) {
         self.record.running = None;
         let failures = self.record.crashes.entry(variant).or_default();
@@ -195,14 +200,15 @@ impl Tuning {
     pub fn conclude(&mut self, variant: FastPath, verdict: Verdict) {
         self.record.running = None;
         if verdict.is_win() {
-            // An interrupted trial must not count against the winner's steps.
+            // Clear the failures of interrupted trials, so that they do not add to later failures in real steps.
             self.record.crashes.remove(&variant);
         }
         self.record.set_verdict(variant, verdict);
         self.update();
     }
 
-    /// Wrong variants that may have computed KV before they were measured.
+    /// Variants that are on by default but gave wrong results in their trial. KV computed before the trial may be wrong
+    /// too.
     pub fn wrong_defaults(&self) -> BTreeSet<FastPath> {
         let is_wrong =
             |variant: &FastPath| matches!(self.record.verdicts.get(variant), Some(Verdict::Wrong { .. }));
@@ -245,7 +251,7 @@ mod tests {
         Tuning::open(stored, key, [(KERNEL, true), (FORCED, false)].into())
     }
 
-    /// The seconds below `end` at which it runs; `event` comes before each.
+    /// The seconds before `end` in which the tuner runs. `event` is called before each second.
     fn running_seconds(end: u64, event: impl Fn(&mut TuningPace, Duration)) -> Vec<u64> {
         let mut pace = TuningPace::default();
         pace.allow(true, Duration::ZERO);

@@ -196,7 +196,7 @@ fn a_stream_of_smaller_prompts_does_not_starve_a_large_one() {
 }
 
 #[test]
-fn a_large_prompt_keeps_its_claim_on_memory_while_it_waits_for_its_prefix() {
+fn a_large_prompt_keeps_its_memory_reservation_while_it_waits_for_its_prefix() {
     let mut world = world_for(ATTENTION, 32_768);
     for tokens in [vec![2; 10_000], vec![3; 30_000]] {
         world.submit(Class::Batch, &tokens, &[], 3).unwrap();

@@ -24,7 +24,7 @@ const CONTACT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Instructions {
     pub(crate) shedding: Shedding,
     pub(crate) is_draining: bool,
-    /// Power up to which the machine is comfortable for its user, if that matters.
+    /// The machine's power budget, if it has one.
     pub(crate) comfort: Option<Watts>,
     pub(crate) agreed: Agreed,
     /// Replace the agreed knobs during an acceptance run, and are never saved.

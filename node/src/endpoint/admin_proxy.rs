@@ -107,12 +107,14 @@ async fn forward(
     // Listed anew each time: a coordinator may have reconnected during the wait for another.
     while let [session, others @ ..] = &untried(&coordinators, &tried, request.since())[..] {
         let began = Instant::now();
-        let patience = if others.is_empty() { budget } else { budget.min(READY_TIMEOUT) };
+        let attempt_timeout = if others.is_empty() { budget } else { budget.min(READY_TIMEOUT) };
         let outcome = match &query {
             _ if session.version() >= request.since() => {
-                send_call(session, &request, patience, head_timeout).await
+                send_call(session, &request, attempt_timeout, head_timeout).await
             }
-            Some(query) if session.version() >= query.since() => send_query(session, query, patience).await,
+            Some(query) if session.version() >= query.since() => {
+                send_query(session, query, attempt_timeout).await
+            }
             _ => Err(Miss::TooOld),
         };
         let miss = match outcome {
@@ -187,16 +189,20 @@ async fn read_call(request: Request, max_body_bytes: usize) -> Result<AdminCall,
 async fn send_call(
     session: &Session,
     request: &StreamRequest,
-    patience: Duration,
+    attempt_timeout: Duration,
     head_timeout: Duration,
 ) -> Result<Response, Miss> {
-    let accepted = AcceptedCall::offer(session, request, patience).await;
+    let accepted = AcceptedCall::offer(session, request, attempt_timeout).await;
     let response = accepted.ok_or(Miss::Silent)?.confirm(head_timeout).await;
     response.map_err(|_| Miss::Interrupted)
 }
 
-async fn send_query(session: &Session, query: &StreamRequest, patience: Duration) -> Result<Response, Miss> {
-    let Ok(Ok(bytes)) = timeout(patience, session.call(query, MAX_QUERY_RESPONSE_BYTES)).await else {
+async fn send_query(
+    session: &Session,
+    query: &StreamRequest,
+    attempt_timeout: Duration,
+) -> Result<Response, Miss> {
+    let Ok(Ok(bytes)) = timeout(attempt_timeout, session.call(query, MAX_QUERY_RESPONSE_BYTES)).await else {
         return Err(Miss::Silent);
     };
     let (status, body) = bytes.split_first_chunk::<2>().ok_or(Miss::Interrupted)?;

@@ -137,7 +137,7 @@ impl Hub {
             endpoint,
             token: token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty()),
             cache: path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE")).or_else(|| in_home("hub")),
-            retries: Retries::PATIENT,
+            retries: Retries::LONG,
             range_bytes: super::RANGE_BYTES,
         }
     }

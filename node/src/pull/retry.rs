@@ -18,11 +18,11 @@ pub struct Retries {
 
 impl Retries {
     /// Outlasts an outage of five minutes.
-    pub const PATIENT: Self =
+    pub const LONG: Self =
         Self { attempts: 37, initial_delay: Duration::from_millis(200), max_delay: Duration::from_secs(10) };
 
     /// Gives up after three seconds.
-    pub const BRIEF: Self = Self { attempts: 5, ..Self::PATIENT };
+    pub const BRIEF: Self = Self { attempts: 5, ..Self::LONG };
 }
 
 #[derive(Debug, Default)]
@@ -71,8 +71,8 @@ mod tests {
             let delays = std::iter::from_fn(|| backoff.next(retries, requested));
             delays.sum::<Duration>().as_secs()
         };
-        assert_eq!(seconds(Retries::PATIENT, None), 312);
+        assert_eq!(seconds(Retries::LONG, None), 312);
         assert_eq!(seconds(Retries::BRIEF, None), 3);
-        assert_eq!(seconds(Retries::PATIENT, Some(MAX_REQUESTED_DELAY)), 1200);
+        assert_eq!(seconds(Retries::LONG, Some(MAX_REQUESTED_DELAY)), 1200);
     }
 }

@@ -147,7 +147,7 @@ impl StoreRequests {
             endpoint: self.hub_endpoint.clone(),
             token: token.map(|token| token.secret),
             cache: None,
-            retries: pull::Retries::PATIENT,
+            retries: pull::Retries::LONG,
             range_bytes: pull::RANGE_BYTES,
         }
     }

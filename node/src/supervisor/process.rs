@@ -181,8 +181,8 @@ impl EngineProcess {
 
     /// Waits for the exit after the pipe has closed, else kills the process. Also returns whether it had to.
     pub(super) async fn end(mut self) -> (Option<ExitStatus>, bool) {
-        let patience = Duration::from_secs(2);
-        if let Ok(status) = tokio::time::timeout(patience, self.child.wait()).await {
+        let timeout = Duration::from_secs(2);
+        if let Ok(status) = tokio::time::timeout(timeout, self.child.wait()).await {
             return (status.ok(), false);
         }
         let _ = self.child.start_kill();

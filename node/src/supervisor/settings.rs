@@ -119,7 +119,7 @@ impl Settings {
         let agreed = set.map(|set| self.knobs.with(set));
         let mut knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
         if self.is_on_battery {
-            knobs = knobs.with_base_batch_slots();
+            knobs = knobs.without_overflow_slots();
         }
         let slos = now.agreed.slos.as_ref().unwrap_or(&self.slos).clone();
         engine.send(EngineCommand::Knobs(knobs));
@@ -280,7 +280,7 @@ impl Settings {
         }
     }
 
-    /// The share of the engine's time for batch work that keeps the machine's power comfortable.
+    /// The share of the engine's time for batch work that keeps the machine within its power budget.
     fn next_pace(&mut self, machine: &MachineNow, is_running_batch: bool) -> u32 {
         let comfort = self.instructions.borrow().comfort;
         let works = is_running_batch && self.shed_level() < ShedLevel::Pause;

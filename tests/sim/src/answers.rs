@@ -30,7 +30,7 @@ enum Stage<P> {
     /// A target generates it.
     Revision(P),
     /// Has no target; the next search is due at this time.
-    Homeless(u64),
+    Unrouted(u64),
 }
 
 /// One answer for a client.
@@ -117,7 +117,7 @@ impl<P: Copy + Eq> Answer<P> {
     fn place(&self) -> Option<P> {
         match self.stage {
             Stage::Asked((at, _), _) | Stage::Revision(at) => Some(at),
-            Stage::Homeless(_) => None,
+            Stage::Unrouted(_) => None,
         }
     }
 
@@ -133,7 +133,7 @@ impl<P: Copy + Eq> Answer<P> {
         if let Stage::Asked(ask, _) = self.stage {
             self.refused.push(ask);
         }
-        self.stage = Stage::Homeless(now);
+        self.stage = Stage::Unrouted(now);
         // It may have started, and only the grant was lost.
         vec![Effect::Cancel(place, number)]
     }
@@ -155,7 +155,7 @@ impl<P: Copy + Eq> Answer<P> {
             return effects;
         }
         let again = match self.stage {
-            Stage::Homeless(again) => again,
+            Stage::Unrouted(again) => again,
             Stage::Asked((place, seek), at) if now >= at + places.grant(seek) => {
                 return self.leave(number, place, now);
             }
@@ -170,7 +170,7 @@ impl<P: Copy + Eq> Answer<P> {
         let order = places.order(request, avoid);
         let best = order.into_iter().find(|ask| !self.refused.contains(ask));
         let class = request.class;
-        let patience = match (class, &self.relay) {
+        let timeout = match (class, &self.relay) {
             (Class::Batch, Some(_)) => REPLACE_BATCH,
             (_, Some(_)) => FAILOVER_TIMEOUT_MS,
             (_, None) => self.hold,
@@ -182,7 +182,7 @@ impl<P: Copy + Eq> Answer<P> {
                 places.chosen(place, &request);
                 vec![Effect::Open(place, number, request)]
             }
-            None if now >= self.since + patience => {
+            None if now >= self.since + timeout => {
                 let failure = match self.too_large {
                     true => Failure::TooLarge { needed: 0, budget: 0 },
                     false => Failure::Overloaded { detail: "no free place".into(), retry_after_s: 5 },
@@ -196,7 +196,7 @@ impl<P: Copy + Eq> Answer<P> {
                     Class::Batch => RETRY_BATCH,
                     Class::Interactive | Class::Background => RETRY_DELAY_MS,
                 };
-                self.stage = Stage::Homeless(now + pause.min(self.since + patience - now));
+                self.stage = Stage::Unrouted(now + pause.min(self.since + timeout - now));
                 Vec::new()
             }
         }
@@ -245,7 +245,7 @@ impl<P: Copy + Eq> Answers<P> {
             relay: None,
             asked: now,
             progressed: now,
-            stage: Stage::Homeless(now),
+            stage: Stage::Unrouted(now),
             since: now,
             too_large: false,
             hold,
@@ -358,7 +358,7 @@ impl<P: Copy + Eq> Answers<P> {
                     answer.too_large |=
                         matches!(failure, Failure::TooLarge { .. } | Failure::ContextExceeded { .. });
                     answer.refused.push(ask);
-                    answer.stage = Stage::Homeless(now);
+                    answer.stage = Stage::Unrouted(now);
                     return Vec::new();
                 }
                 (answer.stage, answer.maker) = (Stage::Revision(place), Some(node));
@@ -409,7 +409,7 @@ impl<P: Copy + Eq> Answers<P> {
                     Stage::Revision(place) => Some(place),
                     _ => None,
                 };
-                answer.stage = Stage::Homeless(now);
+                answer.stage = Stage::Unrouted(now);
                 answer.since = now;
                 answer.moves += 1;
                 answer.handover = Handover::default();

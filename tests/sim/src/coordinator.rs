@@ -118,7 +118,7 @@ pub struct Coordinator {
     /// Router that replaces the product's.
     pub router: Option<Router>,
     watch: SleepWatch,
-    patience: PlanningDelay,
+    planning_delay: PlanningDelay,
     gates: GateWatch,
     ladder: Ladder,
     planned: u64,
@@ -146,7 +146,7 @@ impl Coordinator {
             by_load: None,
             router: None,
             watch: SleepWatch::default(),
-            patience: PlanningDelay::default(),
+            planning_delay: PlanningDelay::default(),
             gates: GateWatch::default(),
             ladder: Ladder::default(),
             planned: 0,
@@ -236,7 +236,7 @@ impl Coordinator {
         }
         effects.extend(self.updates());
         if !leads {
-            self.patience = PlanningDelay::default();
+            self.planning_delay = PlanningDelay::default();
             (self.gates, self.ladder) = Default::default();
         } else if awake >= self.planned + ROUND_INTERVAL_MS {
             self.planned = awake;
@@ -374,7 +374,7 @@ impl Coordinator {
             let shed = self.ladder.steps(&known.state, &signals, awake, now_s);
             known.take(shed, &mut due);
         }
-        if !self.patience.waits(&known.state, &inventory, awake)
+        if !self.planning_delay.waits(&known.state, &inventory, awake)
             && let Some(step) = plan(&known.state, &inventory, now_s).step
         {
             due.push(Command::Replan { step, now_s });

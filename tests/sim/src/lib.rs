@@ -1,5 +1,5 @@
 //! The simulator: a whole cluster on one thread. The decisions of the product (planner, dispatch, entry, relay,
-//! ladder, gates, contacts, leases, patience, scheduler, clocks) over Macs, a network, people and clients that
+//! ladder, gates, contacts, leases, planning delay, scheduler, clocks) over Macs, a network, people and clients that
 //! are made up, and a log that is ideal. A seed decides everything, and gives the same history byte by byte.
 //!
 //! | file | |

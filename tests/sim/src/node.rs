@@ -75,7 +75,7 @@ pub struct Node {
     pub went_back: bool,
     /// Whether it was evicted.
     pub gone: bool,
-    /// Seconds above comfortable power, and those of them with recent aggregate work.
+    /// Seconds above the power budget, and those of them with recent aggregate work.
     pub hot_s: (f64, f64),
     /// Energy that the engine took, in joules.
     pub joules: f64,
@@ -93,7 +93,7 @@ pub struct Node {
     slowed: Option<(u64, f64)>,
     /// Whether it keeps to its power budget.
     pub is_paced: bool,
-    /// Comfortable power, in watts.
+    /// Power budget, in watts.
     pub comfort: Option<f64>,
     watchdog: Watchdog,
     /// Number of wedged engines found.

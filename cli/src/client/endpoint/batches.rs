@@ -37,14 +37,14 @@ pub(crate) struct BatchClient<'a> {
     endpoint: &'a Endpoint,
     progress: &'a Progress,
     /// How long a call is repeated.
-    pub(crate) patience: Duration,
+    pub(crate) retry_timeout: Duration,
     /// An endpoint that has never answered is not started, and waiting does not help.
     has_answered: Cell<bool>,
 }
 
 impl<'a> BatchClient<'a> {
     pub(crate) fn new(endpoint: &'a Endpoint, progress: &'a Progress) -> Self {
-        Self { endpoint, progress, patience: SHORT_OUTAGE, has_answered: Cell::new(false) }
+        Self { endpoint, progress, retry_timeout: SHORT_OUTAGE, has_answered: Cell::new(false) }
     }
 
     pub(crate) fn get(&self, path: &str) -> anyhow::Result<Value> {
@@ -163,7 +163,7 @@ impl<'a> BatchClient<'a> {
                 Err(Failure::Final(error)) => return Err(error),
                 Err(Failure::Temporary(error)) => error,
             };
-            ensure!(failing_since.get_or_insert_with(Instant::now).elapsed() < self.patience, error);
+            ensure!(failing_since.get_or_insert_with(Instant::now).elapsed() < self.retry_timeout, error);
             let reason = format!("trying again: {error:#}");
             if reason != shown {
                 self.progress.inform(&reason);

@@ -186,9 +186,9 @@ mod tests {
         report_answers(&mut tail, &slow, &mut counted, start);
         assert_eq!(tail.measure(&SLO, start), Some(10.0));
         // What is late is what was promised sooner.
-        let patient = Slo { ttft_ms: 10_000, ..SLO };
+        let lenient = Slo { ttft_ms: 10_000, ..SLO };
         let none = Slo { ttft_ms: 0, ttft_us_per_token: 0, ..SLO };
-        assert_eq!([patient, none].map(|slo| tail.measure(&slo, start)), [Some(0.0); 2]);
+        assert_eq!([lenient, none].map(|slo| tail.measure(&slo, start)), [Some(0.0); 2]);
         // What was before something was done does not count, and few answers say nothing at first.
         tail.begin_anew(start);
         assert_eq!(tail.measure(&SLO, start), None);

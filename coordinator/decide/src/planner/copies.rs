@@ -1,7 +1,7 @@
-//! Spreads models in demand to rack and rented machines, without a policy.
+//! Copies models in demand (requested within the last hour) to rack and rented machines, without an explicit policy.
 //!
 //! A model gets two replicas on such machines, and one more on each that would otherwise hold no chat model in demand.
-//! Only models that are not in demand make way, so two models never displace each other.
+//! Only models that are not in demand are evicted for a copy, so two models never evict each other in turns.
 
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
@@ -13,14 +13,14 @@ use crate::records::placement::{ModelPolicy, Replicas};
 
 /// Replicas on rack and rented machines that a model in demand gets, so that it survives the loss of one.
 pub(super) const SHARED_REPLICAS: usize = 2;
-/// Nodes that may be copying weights when a further copy on demand starts.
+/// No copy on demand starts while this many nodes are copying weights.
 pub const MAX_CONCURRENT_COPIES: usize = 4;
-/// Running copies of one model, which may all read from one laptop.
+/// Most concurrent copies of one model, since all of them may read from a single laptop.
 const MAX_RUNNING_PER_MODEL: usize = 2;
-/// Unfinished copies of one model, failed ones included: a damaged source must not reach every node.
+/// Most unfinished copies of one model, failed ones included, so that damaged weights do not spread to every node.
 const MAX_UNFINISHED_PER_MODEL: usize = 4;
 
-/// What a round of copies is for. Every model gets its first replicas before any fills idle machines.
+/// The purpose of a planning pass that adds copies. Every model gets its redundancy before any fills idle machines.
 #[derive(Clone, Copy)]
 pub(super) enum CopyGoal {
     Redundancy,
@@ -40,7 +40,7 @@ impl<'a> Planning<'a> {
         }
         let mut has_added = false;
         while let Some((id, victims)) = self.next_replica(model, &policy, goal) {
-            // The unloads and the load go into one plan, or none of them.
+            // The evictions and the load must fit into the same plan.
             if self.moves.len() + victims.len() >= MAX_MOVES_PER_PLAN {
                 break;
             }
@@ -53,7 +53,7 @@ impl<'a> Planning<'a> {
         has_added
     }
 
-    /// The node for a further replica, with the models that it unloads first.
+    /// The best node for one more replica, with the models that it has to evict.
     fn next_replica(
         &self,
         model: &ModelRecord,
@@ -71,7 +71,7 @@ impl<'a> Planning<'a> {
                 CopyGoal::IdleMachines => !site.serves_demand(),
             })
             .filter_map(|site| Some((site, self.room_for(site, model, policy)?)));
-        // The fewest unloads first, then the best score.
+        // Prefer the fewest evictions, then the best score.
         let best = candidates
             .min_by_key(|(site, victims)| (victims.len(), -score(site, model, None).points, site.id));
         best.map(|(site, victims)| (site.id, victims))
@@ -85,7 +85,7 @@ impl<'a> Planning<'a> {
             && self.sites.values().filter(|site| site.is_copying()).count() < MAX_CONCURRENT_COPIES
     }
 
-    /// The models to unload so that `model` fits on a node; `None` if it cannot go there.
+    /// The models to evict so that `model` fits on a node; `None` if the node cannot take it.
     fn room_for(
         &self,
         site: &Site<'a>,
@@ -107,7 +107,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Whether a model is loaded on a node although neither a replica count nor demand asks for it.
+    /// Whether a copy may evict this model: it is loaded, but has no fixed replica count and is not in demand.
     fn gives_way_to_copy(&self, site: &Site<'a>, model: &ModelName) -> bool {
         let placement = &self.state.placement;
         placement.policy(model).replicas == Replicas::Everywhere
@@ -115,7 +115,8 @@ impl<'a> Planning<'a> {
             && site.node.loaded.contains(model)
     }
 
-    /// Ends the retries of failed copies that only demand had asked for.
+    /// Cancels the failed copies of a model that is no longer in demand, so that nodes stop retrying. Pinned copies
+    /// stay.
     fn cancel_failed_copies(&mut self, model: &ModelRecord, policy: &ModelPolicy) {
         let failed = self.sites.values().filter(|site| {
             site.node.failed.contains(&model.name) && site.awaits(model) && !policy.pins.contains(&site.id)

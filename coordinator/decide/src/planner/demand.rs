@@ -1,4 +1,5 @@
-//! Models that are asked for take the place of ones that are not. A request that waits has its own rules, in `switch`.
+//! Evicts unused models for a model that was just requested. `switch` has separate rules for a request that is still
+//! waiting.
 
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId, limits};
 
@@ -6,28 +7,28 @@ use crate::planner::fit::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::placement::{ModelPolicy, Replicas, USE_STEP_S};
 
-/// A model that was asked for so lately, in seconds, may push out others.
+/// A model may evict others if it was requested within this many seconds.
 const DEMAND_S: u64 = 120;
-/// One that was in use so lately, in seconds, is not pushed out: two that do not fit together must
-/// not chase each other. What is written down of use may be a step old.
+/// A model is not evicted within this many seconds of its last use, so that two models that do not fit together do not
+/// thrash. The time must cover the lag with which use is recorded.
 const SETTLED_S: u64 = limits::MODEL_IN_USE.as_secs();
 const _: () = assert!(SETTLED_S >= 2 * USE_STEP_S);
 
 impl<'a> Planning<'a> {
-    /// A model that was just asked for and is nowhere takes the place of ones that were not asked
-    /// for in a while: on the node where that is longest ago.
+    /// Places an unplaced model that was just requested by evicting unused ones. Chooses the node whose victims have
+    /// been unused for longest.
     pub(super) fn push_out_others(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let used_s = self.state.placement.used_s(&model.name);
         if self.now_s.saturating_sub(used_s) > DEMAND_S || policy.replicas == Replicas::Count(0) {
             return;
         }
-        // Recorded demand does not say whose it is, and the models of a laptop or of a declining node give way only
-        // to its own requests.
-        let spares_laptops = self.has_several_machines();
+        // Recorded demand does not name the requester. Laptops and nodes that serve only their owners evict only for
+        // their own requests, so they are skipped.
+        let skips_laptops = self.has_several_machines();
         let places = self.sites.values().filter(|site| {
             let is_personal = site.record.role == MachineRole::Laptop || !site.node.audience.is_team();
             let is_new_place = !site.holds.contains(&model.name) && !site.has_given_up(model);
-            is_new_place && site.may_take(model, policy).is_ok() && !(spares_laptops && is_personal)
+            is_new_place && site.may_take(model, policy).is_ok() && !(skips_laptops && is_personal)
         });
         let best = places
             .filter_map(|site| Some((site.id, self.victims(site, model)?)))
@@ -40,7 +41,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Whether the cluster may be more than one laptop.
+    /// Whether the cluster has any machine besides a single laptop.
     fn has_several_machines(&self) -> bool {
         let coordinators = &self.state.coordinators;
         self.state.nodes.len() > 1
@@ -48,7 +49,7 @@ impl<'a> Planning<'a> {
             || coordinators.values().any(|record| !record.laptop)
     }
 
-    /// When any of these models was last in use, in seconds since 1970.
+    /// The latest use of any of these models, as Unix time in seconds.
     pub(super) fn latest_use_s(&self, models: &[ModelName]) -> Option<u64> {
         models.iter().map(|name| self.state.placement.used_s(name)).max()
     }
@@ -64,7 +65,7 @@ impl<'a> Planning<'a> {
         self.now_s.saturating_sub(self.state.placement.used_s(model)) >= SETTLED_S
     }
 
-    /// What would have to go from a node so that a model fits; `None` when nothing helps.
+    /// The models to evict from a node so that `model` fits; `None` if no allowed eviction suffices.
     pub(super) fn victims(&self, site: &Site<'a>, model: &ModelRecord) -> Option<Vec<ModelName>> {
         let placement = &self.state.placement;
         let mut held: Vec<(u64, &ModelName)> = site
@@ -78,7 +79,7 @@ impl<'a> Planning<'a> {
             })
             .map(|name| (placement.used_s(name), *name))
             .collect();
-        // The least recently used go first, and only as many as are needed.
+        // Evict the least recently used models first, and only as many as needed.
         held.sort_unstable();
         let mut victims: Vec<&ModelRecord> = Vec::new();
         for (_, name) in held {

@@ -1,4 +1,4 @@
-//! Why a model is where it is, and why not elsewhere.
+//! Explains why a model is placed on some nodes and not on the others.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,29 +13,29 @@ use crate::planner::{Planning, pools_of};
 use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
-/// Everything that speaks for and against the places of one model.
+/// A model's placement policy, and the planner's verdict on each node for it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Explanation {
     pub policy: ModelPolicy,
-    /// When it was asked for last, in seconds since 1970; 0 when never.
+    /// Unix time of the model's last request, in seconds; 0 if it had none.
     pub used_s: u64,
-    /// Every node of the cluster.
+    /// A verdict for every node of the cluster.
     pub nodes: Vec<(NodeId, Verdict)>,
 }
 
-/// What a node is to a model.
+/// Whether a node holds, could hold or cannot hold a model.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Verdict {
-    /// It is to hold it.
+    /// The plan assigns the model to this node.
     Holds {
-        /// Why it was placed here.
+        /// Why the model was placed here.
         reason: String,
-        /// Whether it answers; `None` while the node is away.
+        /// Whether the model is loaded; `None` while the node is disconnected.
         loaded: Option<bool>,
-        /// What the place is worth now; `None` while the node is away.
+        /// The node's current score for the model; `None` while the node is disconnected.
         score: Option<Score>,
     },
-    /// It could hold it; others are better, or no more are wanted.
+    /// The node could hold the model, but others score higher or no more replicas are wanted.
     Could(Score),
     Cannot(Rejected),
 }
@@ -58,7 +58,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Explains the places of a model at `now_s`, in seconds since 1970; `None` when it is not in the catalogue.
+/// Explains a model's placement at `now_s` (Unix seconds); `None` if the model is not in the catalogue.
 pub fn explain(
     state: &ClusterState,
     inventory: &Inventory,
@@ -109,7 +109,7 @@ fn score_among(
     score(site, model, pools.as_deref())
 }
 
-/// Why a node that takes copies on demand has none of a model.
+/// Why a model was not copied to a node that accepts copies on demand.
 fn why_no_copy(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy, is_in_demand: bool) -> Rejected {
     match site.could_copy(model, policy) {
         Err(rejected) => rejected,

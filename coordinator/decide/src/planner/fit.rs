@@ -1,4 +1,4 @@
-//! Whether a model may and can be on a node.
+//! Checks whether a node is allowed to hold a model, and has the memory and disk for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,42 +16,43 @@ use crate::records::lease::Phase;
 use crate::records::placement::{Availability, ModelPolicy, Replicas};
 use crate::state::{ClusterState, NodeRecord};
 
-/// Room that stays on a disk: the system swaps there, and a Mac whose disk is full stops.
+/// Disk space that always stays free: the system swaps there, and a Mac with a full disk stops working.
 pub(crate) const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
-/// Further disk that a copy on demand leaves for last copies and pulls, in multiples of the model and at most: nothing
-/// deletes such copies.
+/// Extra disk space that a copy on demand leaves free for pulls and for rescuing last copies, because nothing deletes
+/// it later. The space is this many times the model's size, capped by the next constant.
 const DEMAND_RESERVE_MODELS: u64 = 4;
 const MAX_DEMAND_RESERVE_BYTES: u64 = 40 * 1024 * 1024 * 1024;
-/// Tokens of context that a loaded model keeps from models that are only stored.
+/// Tokens of context that an agent needs. A model that nobody requested is not loaded if it would leave another one
+/// less.
 const AGENT_CONTEXT: u32 = 100_000;
-/// Encoders load beside any model while the KV budget stays this many times their weights.
+/// Encoder models may load beside any model while the KV budget stays at least this many times their weights.
 const KV_PER_ENCODER_BYTE: u64 = 10;
 
-/// A connected node while a plan is made: what it holds, and what is left of it.
+/// A connected node during planning: the models assigned to it so far, and the memory and disk that they take.
 pub(crate) struct Site<'a> {
     pub(crate) id: NodeId,
     pub(crate) node: &'a NodeInventory,
     pub(crate) record: &'a NodeRecord,
     pub(crate) availability: Availability,
-    /// Whether its lease is why.
+    /// Whether the node's rental lease is ending or over, which makes the node drain.
     lease_ends: bool,
     state: &'a ClusterState,
     now_s: u64,
-    /// Models that no other node can take.
-    pub(crate) homeless: BTreeSet<&'a ModelName>,
-    /// Models that only batch jobs keep in demand.
+    /// Models that no other node can take. This node relaxes its rules for them.
+    pub(crate) unplaced: BTreeSet<&'a ModelName>,
+    /// Models that are in demand only because of batch jobs.
     pub(crate) wanted_only_by_jobs: BTreeSet<&'a ModelName>,
-    /// What is stored there, sorted by name.
+    /// The models on the node's disk, sorted by name.
     stored: Vec<&'a ModelRecord>,
-    /// Digests of the weights that other nodes could give, each with whether an owner allows it.
+    /// Digests of the weights that connected nodes store, each with whether any of those nodes allows copies.
     offered: Rc<BTreeMap<&'a str, bool>>,
-    /// What it is to hold by the plan so far.
+    /// The models that the plan assigns to the node so far.
     pub(crate) holds: BTreeSet<&'a ModelName>,
-    /// Bytes of weights of that.
+    /// Bytes of the weights of the assigned models.
     planned: u64,
-    /// Of those, bytes that are not loaded yet.
+    /// The part of `planned` that is not loaded yet.
     coming: u64,
-    /// Bytes of models that it is to hold and does not store yet.
+    /// Disk bytes of the assigned models that the node has yet to fetch.
     fetching: u64,
 }
 
@@ -75,7 +76,7 @@ impl<'a> Site<'a> {
             lease_ends: !matches!(state.lease_phase(id, now_s), None | Some(Phase::Running)),
             state,
             now_s,
-            homeless: BTreeSet::new(),
+            unplaced: BTreeSet::new(),
             wanted_only_by_jobs: BTreeSet::new(),
             stored,
             offered,
@@ -86,8 +87,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Bytes that the weights take here, by what the node itself has: otherwise the node that brought
-    /// a model into the catalogue would decide for all.
+    /// Bytes of memory that a model's weights take on this node. The node's own record is preferred, since the
+    /// catalogue's describes only the node that first reported the model.
     pub(crate) fn need(&self, model: &ModelRecord) -> u64 {
         let model = self.stored(model).unwrap_or(model);
         if self.node.dequantizes { model.dequantized_bytes } else { model.weight_bytes }
@@ -121,7 +122,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// `None` when the node cannot tell its memory.
+    /// The node's memory limits; `None` if the node does not report its memory size.
     fn memory(&self) -> Option<ModelMemory> {
         Some(ModelMemory {
             total: self.node.memory_total?,
@@ -130,7 +131,7 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// Names the GPU's limit if that is what weights exceed.
+    /// The rejection for weights that exceed the room. It names the GPU's limit if that is the binding one.
     fn too_large(&self, need: u64, room: u64) -> Rejected {
         match self.memory().and_then(ModelMemory::binding_gpu_limit) {
             Some(limit) => Rejected::TooLargeForGpu { need, room, limit },
@@ -138,23 +139,23 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Bytes of weights that nothing is planned for; `None` when the node cannot tell its memory.
+    /// Bytes left for further weights; `None` if the node does not report its memory size.
     pub(crate) fn room(&self) -> Option<u64> {
         self.room_after(0)
     }
 
-    /// The room once `freed` bytes of the planned weights are gone.
+    /// Bytes left for further weights once `freed` bytes of the planned ones are unloaded.
     fn room_after(&self, freed: u64) -> Option<u64> {
         let memory = self.memory()?;
         Some(memory.limit().saturating_add(freed).saturating_sub(memory.need(self.planned)))
     }
 
-    /// Whether more is planned for it than it has memory for.
+    /// Whether the planned weights exceed the node's memory.
     pub(crate) fn is_overfull(&self) -> bool {
         self.planned > 0 && self.memory().is_some_and(|memory| !memory.fits(self.planned))
     }
 
-    /// Whether it may hold what it holds, or must give it up at once.
+    /// Checks that the node may hold a model at all. A replica that fails this check is unloaded at once.
     pub(crate) fn may_hold(&self, model: &ModelRecord) -> Result<(), Rejected> {
         if !self.record.approved {
             return Err(Rejected::Unapproved);
@@ -162,8 +163,8 @@ impl<'a> Site<'a> {
         if self.node.lacks_engine && !model.digests.is_adopted() {
             return Err(Rejected::NoEngine);
         }
-        if self.node.lent && !model.digests.is_adopted() {
-            return Err(Rejected::Lent);
+        if self.node.has_adopted_engine && !model.digests.is_adopted() {
+            return Err(Rejected::AdoptedEngine);
         }
         if self.is_barred_from(model) {
             return Err(Rejected::Private);
@@ -172,7 +173,7 @@ impl<'a> Site<'a> {
             Some(own) if own.digests == model.digests => Ok(()),
             Some(_) => Err(Rejected::OtherContents),
             None if self.node.is_too_old_for(model) => Err(Rejected::NoEncoders),
-            // A deleted model returns only by policy, and only if another node still has it.
+            // A model that was deleted from this node is copied back only for a pin or a replica count.
             None if self.node.removed.contains(&model.name)
                 && self.offered.contains_key(model.digests.weights.as_str())
                 && !self.state.placement.policy(&model.name).copies_to(self.id) =>
@@ -180,7 +181,7 @@ impl<'a> Site<'a> {
                 Err(Rejected::NotCopied)
             }
             None => match self.offered.get(model.digests.weights.as_str()) {
-                // It fetches them from another node.
+                // The node can fetch the weights from another one.
                 Some(true) => Ok(()),
                 Some(false) => Err(Rejected::Withheld),
                 None => Err(Rejected::NotStored),
@@ -188,13 +189,13 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether it stores a replaced version of a model, and can be updated.
+    /// Whether the node stores an old version of a model, and supports updates.
     pub(crate) fn is_outdated(&self, model: &ModelRecord) -> bool {
         let is_replaced = |own: &ModelRecord| self.state.is_replaced(&model.name, &own.digests);
         self.node.versions.contains_key(&model.name) && self.stored(model).is_some_and(is_replaced)
     }
 
-    /// Whether it has failed to copy or load a model, or the catalogue's version of it.
+    /// Whether the node has failed to copy or load a model, or an update of it.
     pub(crate) fn has_failed(&self, model: &ModelRecord) -> bool {
         let name = &model.name;
         let has_failed_update =
@@ -202,7 +203,7 @@ impl<'a> Site<'a> {
         self.node.failed.contains(name) || (has_failed_update && self.is_outdated(model))
     }
 
-    /// Whether a model is not worth the memory of others here, because it would probably fail again.
+    /// Whether a model would probably fail to load here again, so that no other model should be evicted for it.
     pub(crate) fn has_given_up(&self, model: &ModelRecord) -> bool {
         self.has_failed(model) || self.node.failed_loads.contains(&model.name)
     }
@@ -212,39 +213,40 @@ impl<'a> Site<'a> {
         self.record.role == MachineRole::Rented && self.state.clouds.is_private(&model.name)
     }
 
-    /// Whether `pomona stop` keeps a model off it.
+    /// Whether `pomona stop` keeps a model off this node.
     pub(crate) fn is_stopped(&self, model: &ModelName) -> bool {
         self.state.is_stopped_on(model, self.id)
     }
 
-    /// Whether the engine was killed with a model too often.
+    /// Whether a model is quarantined here, because the engine was killed too often while it was loaded.
     pub(crate) fn quarantines(&self, model: &ModelName) -> bool {
         self.state.gates.quarantines(self.id, model)
     }
 
-    /// Whether a model is to move elsewhere when it can; not when it is pinned here.
+    /// Whether a model should move off this node because memory was short. A model that is pinned here stays.
     pub(crate) fn relocates(&self, model: &ModelName, policy: &ModelPolicy) -> bool {
         !policy.pins.contains(&self.id) && self.state.gates.relocates(self.id, model, self.now_s)
     }
 
-    /// Whether a model that was moved away may come back, since no other node can take it.
+    /// Whether a model that was moved off for low memory may return: no other node can take it, and the shortage is
+    /// over.
     fn is_taken_back(&self, model: &ModelRecord) -> bool {
-        self.homeless.contains(&model.name)
+        self.unplaced.contains(&model.name)
             && self.state.gates.stage(self.id, &(Gate::Residency, None)) == Stage::Clear
     }
 
-    /// What is in its store under the name of a model.
+    /// The node's stored model with this name, which may be another version.
     pub(crate) fn stored(&self, model: &ModelRecord) -> Option<&'a ModelRecord> {
         let found = self.stored.binary_search_by(|stored| stored.name.cmp(&model.name));
         found.ok().map(|at| self.stored[at])
     }
 
-    /// Whether it stores a model with the same digests.
+    /// Whether the node stores exactly this version of a model.
     pub(crate) fn stores_same(&self, model: &ModelRecord) -> bool {
         self.stored(model).is_some_and(|own| own.is_same_version(model))
     }
 
-    /// Whether it could be given a model that it does not hold.
+    /// Checks that the node could take one more model: it is allowed, it fits, and other models keep enough context.
     pub(crate) fn could_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         self.may_take(model, policy)?;
         let is_requested = self.is_requested(&model.name);
@@ -260,20 +262,20 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Whether the rules for models in demand apply to a model here.
+    /// Whether a model is in demand for more than batch jobs, which have their own placement rules.
     pub(crate) fn is_requested(&self, model: &ModelName) -> bool {
         self.state.placement.is_in_demand(model, self.now_s) && !self.wanted_only_by_jobs.contains(model)
     }
 
-    /// Whether next turns elsewhere may need its KV, which a rented Mac has only in memory. An operator's drain does not
-    /// wait for them.
+    /// Whether other nodes may still need to fetch cached KV from this one before its lease ends. A rented Mac has KV
+    /// only in memory. A drain by an operator does not wait for such fetches.
     pub(crate) fn is_kv_source(&self) -> bool {
         self.lease_ends
             && self.node.has_cached_kv
             && !self.state.placement.availability(self.id).is_draining()
     }
 
-    /// Whether models in demand are copied to it.
+    /// Whether models in demand are copied to this node automatically.
     pub(crate) fn takes_copies(&self) -> bool {
         self.node.copy_on_demand
             && self.node.audience.is_team()
@@ -281,18 +283,19 @@ impl<'a> Site<'a> {
             && !self.availability.is_draining()
     }
 
-    /// Whether it holds a model, and has not failed to copy or load it.
+    /// Whether a model is assigned to this node, and neither its copy nor its load has failed.
     pub(crate) fn serves(&self, model: &ModelName) -> bool {
         self.holds.contains(model) && !self.node.failed.contains(model)
     }
 
-    /// Records of the models that it is to hold.
+    /// Catalogue records of the models assigned to this node.
     fn held(&self) -> impl Iterator<Item = &ModelRecord> {
         let names = self.holds.iter();
         names.filter_map(|name| self.state.catalogue.get(*name))
     }
 
-    /// Whether it serves any chat model in demand. One indexing run must not keep chat models off the rack for an hour.
+    /// Whether the node serves any chat model in demand. Encoder models do not count, or one indexing run would keep
+    /// chat models off the rack for an hour.
     pub(crate) fn serves_demand(&self) -> bool {
         let placement = &self.state.placement;
         self.held().any(|ModelRecord { name, digests, .. }| {
@@ -300,12 +303,13 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// Whether it is to hold a model whose weights have not arrived.
+    /// Whether a model is assigned to this node, but its weights have not arrived yet.
     pub(crate) fn awaits(&self, model: &ModelRecord) -> bool {
         self.holds.contains(&model.name) && self.stored(model).is_none()
     }
 
-    /// Whether it holds a model. An unfinished copy on demand does not count: requests must not wait minutes for it.
+    /// Whether a model counts as placed on this node. An unfinished copy on demand does not count, since requests must
+    /// not wait minutes for it.
     pub(crate) fn is_place_of(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
         let is_on_demand = !policy.copies_to(self.id);
         self.holds.contains(&model.name) && !(is_on_demand && self.awaits(model))
@@ -315,13 +319,14 @@ impl<'a> Site<'a> {
         self.node.uses.as_ref()?.get(model).copied()
     }
 
-    /// Whether a planned copy to it is running.
+    /// Whether the node is fetching the weights of an assigned model.
     pub(crate) fn is_copying(&self) -> bool {
         let mut held = self.held();
         self.fetching > 0 && held.any(|model| self.awaits(model) && self.serves(&model.name))
     }
 
-    /// Whether it could take a model in demand, copying it if need be. Other models in demand keep their context.
+    /// Checks that the node could take a model in demand, copying the weights if needed. Other models in demand must
+    /// keep their context length.
     pub(crate) fn could_copy(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         let copying = ModelPolicy { replicas: Replicas::Count(1), ..policy.clone() };
         self.may_take(model, &copying)?;
@@ -334,7 +339,7 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Whether it could keep a model's weights on disk, beside `reserved` bytes that it copies outside the plan.
+    /// Checks that the node could store a model's weights, beside `reserved` bytes of copies that are not in the plan.
     pub(crate) fn could_store(&self, model: &ModelRecord, reserved: u64) -> Result<(), Rejected> {
         if !self.record.approved {
             return Err(Rejected::Unapproved);
@@ -342,7 +347,7 @@ impl<'a> Site<'a> {
         if self.is_barred_from(model) {
             return Err(Rejected::Private);
         }
-        // A policy without rented machines may be there to keep the weights off them.
+        // A policy may exclude rented machines in order to keep the weights off them, so it applies to storage too.
         let role = self.record.role;
         let policy = self.state.placement.policy(&model.name);
         if role == MachineRole::Rented && !policy.is_in_pool(role) && !policy.pins.contains(&self.id) {
@@ -355,7 +360,7 @@ impl<'a> Site<'a> {
             return Err(Rejected::NoEncoders);
         }
         match self.availability {
-            // The plan has reserved its disk already.
+            // The plan has already counted the disk space of an assigned model.
             _ if self.holds.contains(&model.name) => Ok(()),
             Availability::Open => self.fits_on_disk(model, reserved),
             Availability::Cordoned => Err(Rejected::Cordoned),
@@ -363,21 +368,21 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether it could load a model once all others are unloaded.
+    /// Whether the node could load a model if all others were unloaded.
     pub(crate) fn could_ever_run(&self, model: &ModelRecord) -> bool {
         let has_room = self.memory().is_some_and(|memory| memory.fits(self.need(model)));
-        !self.node.lacks_engine && !self.node.lent && has_room
+        !self.node.lacks_engine && !self.node.has_adopted_engine && has_room
     }
 
-    /// Whether a load may make macOS compress other programs, which it does only on demand: for a model that has no
-    /// other place, below critical pressure.
+    /// Whether a load may exceed the available memory, so that macOS compresses that of other programs. This is allowed
+    /// only for an unplaced model, and below critical memory pressure.
     pub(crate) fn may_compress_for(&self, model: &ModelRecord) -> bool {
         let is_mac = matches!(self.node.gpu(), Some(GpuLimit::Unified(_)));
         let is_critical = self.node.pressure.is_some_and(|percent| percent >= 100.0);
-        is_mac && !is_critical && self.homeless.contains(&model.name)
+        is_mac && !is_critical && self.unplaced.contains(&model.name)
     }
 
-    /// The KV budget once the planned weights have changed by these bytes.
+    /// The KV budget after `added` bytes of weights are loaded and `freed` bytes are unloaded.
     pub(crate) fn kv_budget_after(&self, added: u64, freed: u64) -> u64 {
         let weights = self.planned.saturating_add(added).saturating_sub(freed);
         match self.node.memory_total.filter(|_| self.node.has_automatic_budget) {
@@ -386,7 +391,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether a model, held or not, leaves another one less context than an agent needs.
+    /// Whether this model's weights would shrink the KV budget until another model has less context than an agent
+    /// needs.
     pub(crate) fn shortens_context(&self, model: &ModelRecord) -> bool {
         let need = self.need(model);
         if need == 0 || !self.node.has_automatic_budget || self.node.memory_total.is_none() {
@@ -396,7 +402,7 @@ impl<'a> Site<'a> {
         let added = if self.holds.contains(&model.name) { 0 } else { need };
         let left = self.kv_budget_after(added, 0);
         let others = || self.held().filter(|held| held.name != model.name);
-        // Small encoders load anyway: they take little of the budget.
+        // Small encoder models are exempt, since they take little of the KV budget.
         if !model.task().is_chat() {
             let encoders = others().filter(|held| !held.task().is_chat());
             let bytes = encoders.map(|held| self.need(held)).fold(need, u64::saturating_add);
@@ -409,12 +415,12 @@ impl<'a> Site<'a> {
             .any(|held| held.kv_bytes_per_token.saturating_mul(held.context.min(AGENT_CONTEXT).into()) > left)
     }
 
-    /// Whether it may be given a model that it does not hold, memory aside.
+    /// Checks everything but memory for a new replica on this node.
     pub(crate) fn may_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         self.may_hold(model)?;
         let pinned = policy.pins.contains(&self.id);
         if !policy.copies_to(self.id) && self.stored(model).is_none() {
-            // Everywhere it is stored: nothing is copied to every machine by default.
+            // The default policy, `Everywhere`, loads a model only where it is already stored.
             return Err(Rejected::NotCopied);
         }
         match self.availability {
@@ -423,7 +429,7 @@ impl<'a> Site<'a> {
             Availability::Draining { .. } if self.lease_ends => return Err(Rejected::LeaseEnds),
             Availability::Draining { .. } => return Err(Rejected::Draining),
         }
-        if self.quarantines(&model.name) && !self.homeless.contains(&model.name) {
+        if self.quarantines(&model.name) && !self.unplaced.contains(&model.name) {
             return Err(Rejected::Quarantined);
         }
         if self.relocates(&model.name, policy) && !self.is_taken_back(model) {
@@ -441,7 +447,7 @@ impl<'a> Site<'a> {
         self.fits_on_disk(model, 0)
     }
 
-    /// Whether the weights fit on its disk, if it has to fetch them, beside `reserved` bytes.
+    /// Checks that weights which the node has to fetch fit on its disk, beside `reserved` bytes.
     fn fits_on_disk(&self, model: &ModelRecord, reserved: u64) -> Result<(), Rejected> {
         let free = self.node.disk_free.filter(|_| self.stored(model).is_none());
         let taken = RESERVE_DISK_BYTES.saturating_add(self.fetching).saturating_add(reserved);
@@ -454,32 +460,32 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether the models that are yet to load need more memory than is available, with these bytes freed.
+    /// Whether pending loads already need more memory than is available, after `freed` bytes are subtracted from them.
     fn is_promised(&self, freed: u64) -> bool {
         let coming = self.coming.saturating_sub(freed);
         let needed = coming.saturating_add(RESERVE_NOW_BYTES);
         coming > 0 && self.node.memory_available.is_some_and(|available| available < needed)
     }
 
-    /// Whether a model that it does not hold fits, once these are gone.
+    /// Checks that one more model fits in the node's memory once the `victims` are unloaded.
     pub(crate) fn fits(&self, model: &ModelRecord, victims: &[&ModelRecord]) -> Result<(), Rejected> {
         let need = self.need(model);
         if need == 0 {
-            // A server of another program has it in memory already.
+            // An external server, such as Ollama, already has this model in memory.
             return Ok(());
         }
-        // What is not loaded yet frees what is `coming` for it.
+        // A victim that is not loaded yet counts too: evicting it cancels its pending load.
         let freed = self.need_of_all(victims);
         let is_loaded = self.node.loaded.contains(&model.name);
-        // First whether it could ever fit beside the rest of the plan.
+        // First check the total capacity: the model must fit beside the other planned models.
         match self.room_after(freed) {
             None if !is_loaded => return Err(Rejected::UnknownMemory),
             Some(room) if need > room => return Err(self.too_large(need, room)),
-            // Loaded models take no more memory, but a model that replaces them counts on theirs.
+            // A loaded model needs no more memory, unless a pending load is counting on that memory.
             _ if is_loaded && !self.is_promised(freed) => return Ok(()),
             _ => {}
         }
-        // Then whether other programs leave it the memory now.
+        // Then check the memory that other programs leave available right now.
         if let Some(pressure) = self.node.pressure.filter(|pressure| *pressure > PRESSURE_MAX) {
             return Err(Rejected::Pressure(pressure));
         }
@@ -493,7 +499,8 @@ impl<'a> Site<'a> {
     }
 }
 
-/// The stored version of a model that counts: a next one that the catalogue has is about to replace the current one.
+/// The stored version of a model to plan with: a downloaded update if it matches the catalogue and has not failed its
+/// test load, otherwise the current version.
 fn version_to_load<'a>(
     state: &ClusterState,
     node: &'a NodeInventory,
@@ -514,8 +521,8 @@ fn has_failed_test(node: &NodeInventory, model: &ModelName) -> bool {
     versions.is_some_and(|versions| matches!(versions.test_load, Some(TestLoad::Failed(_))))
 }
 
-/// The connected nodes that the cluster knows, each with what it holds by the plan in force, as far
-/// as the catalogue knows that.
+/// Builds a site for each connected member of the cluster, with the catalogue models that the current plan assigns to
+/// it.
 pub(crate) fn sites<'a>(
     state: &'a ClusterState,
     inventory: &'a BTreeMap<NodeId, NodeInventory>,
@@ -523,7 +530,7 @@ pub(crate) fn sites<'a>(
 ) -> BTreeMap<NodeId, Site<'a>> {
     let mut offered: BTreeMap<&str, bool> = BTreeMap::new();
     for node in inventory.values().filter(|node| node.serves) {
-        // Nodes do not share the weights of other programs' servers.
+        // The weights of an external server, such as Ollama, are never copied to other nodes.
         for model in node.stored.iter().filter(|model| !model.digests.is_adopted()) {
             *offered.entry(&model.digests.weights).or_default() |= node.audience.is_team();
         }

@@ -1,4 +1,4 @@
-//! What the leader sees of the connected nodes.
+//! The leader's view of the connected nodes, which is the planner's input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,76 +16,76 @@ use crate::batch_slots::batch_slots;
 
 pub type Inventory = BTreeMap<NodeId, NodeInventory>;
 
-/// What one connected node says about itself. `None` is what it cannot tell.
+/// What one connected node reports about itself. A reading that the node cannot take is `None`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeInventory {
     pub stored: Vec<ModelRecord>,
-    /// Empty for a node whose program is too old to update models.
+    /// The versions of each stored model; empty if the node's release is too old to update models.
     pub versions: BTreeMap<ModelName, ModelVersions>,
     /// Physical memory in bytes.
     pub memory_total: Option<u64>,
-    /// Memory to be had without swapping, bytes.
+    /// Bytes of memory available without swapping.
     pub memory_available: Option<u64>,
     /// Memory pressure in percent.
     pub pressure: Option<f32>,
-    /// Bytes reserved beside the weights: a configured KV budget, or the floor of an automatic one.
+    /// Bytes reserved for KV beside the weights: the configured KV budget, or the minimum of an automatic one.
     pub kv_budget: u64,
-    /// Whether further weights take memory from its KV budget.
+    /// Whether the KV budget is automatic, so that it shrinks when more weights are loaded.
     pub has_automatic_budget: bool,
-    /// Bytes that its GPU can work with.
+    /// Bytes of memory that the GPU may use.
     pub gpu_limit: Option<u64>,
-    /// Whether its GPU has memory of its own; unknown, and so false, while no engine runs.
+    /// Whether the GPU has its own memory. `false` while no engine runs, since only the engine knows.
     pub has_dedicated_gpu: bool,
-    /// Whether its back end turns all weights into 32-bit floats.
+    /// Whether the back end converts all weights to 32-bit floats.
     pub dequantizes: bool,
-    /// Whether its engine is a server of another program.
-    pub lent: bool,
-    /// Whether it runs no engine of its own, which it reports as a KV budget of zero.
+    /// Whether an external server, such as Ollama, was adopted as the node's engine and has its GPU.
+    pub has_adopted_engine: bool,
+    /// Whether the node runs no engine of its own, which it reports as a KV budget of zero.
     pub lacks_engine: bool,
-    /// Whether its version is too old for encoder models.
+    /// Whether the node is too old for encoder models.
     pub lacks_encoders: bool,
-    /// Whether it is too old for rerankers that answer `yes` or `no`.
+    /// Whether the node is too old for rerankers that answer `yes` or `no`.
     pub lacks_yes_no: bool,
     /// Whether the node is too old for models with an n-gram table.
     pub lacks_ngram_tables: bool,
-    /// Whether its version would cut off the answers of a model that it has to replace.
+    /// Whether the node is too old to let a replaced model finish its running requests.
     pub lacks_turns: bool,
-    /// Whether it gives weights to other nodes.
+    /// Whether other nodes can fetch weights from this one.
     pub serves: bool,
     pub audience: Audience,
-    /// Free bytes of the disk with its store.
+    /// Free bytes on the disk that holds the node's models.
     pub disk_free: Option<u64>,
-    /// Whether the cluster's settings let models in demand be copied to it.
+    /// Whether the cluster's settings allow copying models in demand to this node.
     pub copy_on_demand: bool,
-    /// The model whose weights it is copying.
+    /// The model whose weights the node is fetching.
     pub copying: Option<ModelName>,
-    /// Models that were deleted from its store since it connected.
+    /// Models that were deleted from the node's disk since it connected.
     pub removed: BTreeSet<ModelName>,
-    /// Models that answer there.
+    /// Models that are loaded and can serve requests.
     pub loaded: BTreeSet<ModelName>,
-    /// Of those, the ones that work on something.
+    /// Loaded models with running or waiting requests.
     pub busy: BTreeSet<ModelName>,
-    /// Of those, the ones whose requests wait for a slot.
+    /// Loaded models whose requests wait for a slot.
     pub queued: BTreeSet<ModelName>,
     pub batch_slots: u32,
     /// Usable contexts of the loaded models, in tokens.
     pub contexts: BTreeMap<ModelName, u32>,
     /// See [`NodeFacts::uses`].
     pub uses: Option<BTreeMap<ModelName, ModelUse>>,
-    /// Whether its engine caches prefixes in memory.
+    /// Whether the engine has cached prefixes in memory.
     pub has_cached_kv: bool,
-    /// Models that it was to load and could not.
+    /// Assigned models that the node failed to copy or load.
     pub failed: BTreeSet<ModelName>,
     /// See [`NodeFacts::failed_loads`].
     pub failed_loads: BTreeSet<ModelName>,
-    /// Joules that a token took there lately.
+    /// Recent energy use per token, in joules.
     pub joules_per_token: Option<f32>,
     pub thermal: Option<Thermal>,
     /// The machine's power source.
     pub supply: Option<Supply>,
-    /// Whether it saves power.
+    /// Whether the machine is in low power mode.
     pub low_power: Option<bool>,
-    /// Whether a person's own work keeps it busy: a build, video, a call.
+    /// Whether the machine's user is keeping it busy with a build, a video or a call.
     pub occupied: bool,
     pub report_age: ReportAge,
 }
@@ -97,7 +97,7 @@ pub struct NodeSessionView<'a> {
     pub report: &'a NodeReport,
     pub report_age: ReportAge,
     pub facts: &'a NodeFacts,
-    /// `None` for nodes before protocol 18.
+    /// The node's memory capacity; `None` for nodes before protocol 18.
     pub capacity: Option<&'a NodeCapacity>,
     pub stored: &'a [ModelRecord],
     pub versions: &'a BTreeMap<ModelName, ModelVersions>,
@@ -106,19 +106,19 @@ pub struct NodeSessionView<'a> {
     pub disk_free: Option<u64>,
     pub audience: Audience,
     pub joules_per_token: Option<f32>,
-    /// The coordinator's setting.
+    /// The coordinator's setting `placement.copy_on_demand`.
     pub copy_on_demand: bool,
 }
 
 impl NodeInventory {
-    /// Whether its version would refuse the model's files.
+    /// Whether the node's release is too old to load the model's files.
     pub fn is_too_old_for(&self, model: &ModelRecord) -> bool {
         (self.lacks_encoders && !model.task().is_chat())
             || (self.lacks_yes_no && model.digests.is_yes_no())
             || (self.lacks_ngram_tables && model.digests.table_bytes().is_some())
     }
 
-    /// The planner's input for one node, in coordinators and in the simulator.
+    /// Builds the planner's input for one node. Coordinators and the simulator share this code.
     pub fn of(session: NodeSessionView<'_>) -> Self {
         let NodeSessionView { protocol, report, facts, .. } = session;
         let machine = &report.machine;
@@ -153,7 +153,7 @@ impl NodeInventory {
             lacks_yes_no: protocol < YES_NO_SINCE,
             lacks_ngram_tables: protocol < NGRAM_TABLES_SINCE,
             lacks_turns: protocol < TURNS_SINCE,
-            lent: backend == Some(ADOPTED_BACKEND),
+            has_adopted_engine: backend == Some(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,
             loaded: models_with(|_| true),
             busy: models_with(|model| model.running > 0 || model.waiting > 0),
@@ -182,7 +182,8 @@ impl NodeInventory {
         Some(if self.has_dedicated_gpu { GpuLimit::Dedicated(bytes) } else { GpuLimit::Unified(bytes) })
     }
 
-    /// Adds what nodes report since protocol 18. Cached prefixes count as available, because a load evicts them.
+    /// Adds the capacity that nodes report since protocol 18. Cached prefixes count as available memory, because a load
+    /// evicts them.
     pub fn apply_capacity(&mut self, capacity: &NodeCapacity) {
         self.has_cached_kv = capacity.evictable() > 0;
         self.contexts = capacity.engine.as_ref().map(|engine| engine.contexts.clone()).unwrap_or_default();

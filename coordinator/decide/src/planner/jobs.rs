@@ -1,12 +1,13 @@
-//! Gives a long batch job the rack and rented Macs that lack its model, and gives them back afterwards.
+//! Adds temporary replicas for a long batch job on rack and rented Macs, and restores the evicted models afterwards. A
+//! *line* is one request of a job.
 //!
 //! | module | decides |
 //! |---|---|
-//! | `sole_demand` | which models the rules for demand leave to these rules |
+//! | `sole_demand` | which models are in demand only because of jobs |
 //! | `backlog` | whether a job lasts long enough for a further replica |
-//! | `room` | whether a node can take that replica, and which models make way |
+//! | `room` | whether a node can take that replica, and which models it evicts |
 //! | `release` | when those models return |
-//! | `speed_limit` | what a job's owner is told |
+//! | `speed_limit` | what a job's owner is told about its speed |
 
 mod backlog;
 mod obstacle;
@@ -28,7 +29,7 @@ impl<'a> Planning<'a> {
         for backlog in backlogs(self.state, self.now_s) {
             let model = backlog.model;
             while let Some((id, victims)) = self.next_job_replica(&backlog) {
-                // The unloads and the load go into one plan, or none of them.
+                // The evictions and the load must fit into the same plan.
                 if self.moves.len() + victims.len() >= MAX_MOVES_PER_PLAN {
                     return;
                 }
@@ -45,7 +46,8 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// The node with the fewest unloads and then the best score, and the models that it unloads.
+    /// The best node for one more replica of a job's model, by fewest evictions and then score, with the models to
+    /// evict.
     fn next_job_replica(&self, backlog: &Backlog<'a>) -> Option<(NodeId, Vec<&'a ModelRecord>)> {
         let lacking = self.sites.values().filter(|site| !site.holds.contains(&backlog.model.name));
         let able = lacking.filter_map(|site| Some((site, self.room_for_job(site, backlog).ok()?)));

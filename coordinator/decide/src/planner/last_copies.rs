@@ -1,9 +1,9 @@
-//! Finds the models that only departing nodes store, and chooses nodes to copy them to.
+//! Finds the models that only departing nodes store (*last copies*), and chooses nodes to copy them to.
 //!
-//! Such a copy needs only disk, so it is no part of the plan: the planner loads the model there afterwards if it fits.
-//! Every coordinator derives the same destinations from what nodes report, and no state is stored. A node that is not
-//! connected saves no model, and its plan stands in for what would be lost with it. Nor does a node that declines
-//! the team.
+//! Such a copy needs only disk, so it is not part of the plan: the planner loads the model there afterwards if it fits.
+//! Every coordinator derives the same destinations from the nodes' reports, so no state is stored. A disconnected node
+//! does not count as a safe copy, and its planned models stand in for what would be lost with it. A node that serves
+//! only its owner does not count either.
 
 use std::collections::BTreeMap;
 
@@ -15,35 +15,36 @@ use crate::planner::rejection::{Rejected, rank};
 use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
-/// Time before a lease's drain at which copies start, in seconds, on top of their expected duration.
+/// Safety margin in seconds: copies start this long, plus their expected duration, before a rented node's lease starts
+/// draining it.
 const LEASE_MARGIN_S: u64 = 3600;
-/// Expected rate of a copy in bytes a second: a quarter of what busy nodes allow.
+/// Assumed rate of a copy in bytes a second: a quarter of the rate limit of busy nodes.
 const COPY_BYTES_PER_S: u64 = 10_000_000;
-/// Nodes that try to copy one model at a time: a further one joins when the others have failed.
+/// Most nodes that try to copy one model at a time. Another one is added only when all the others have failed.
 const MAX_DESTINATIONS: usize = 3;
 
-/// A model that no remaining node stores for the team.
+/// A model that the cluster would lose with its departing nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastCopy {
     pub model: ModelName,
-    /// Bytes of its weights.
+    /// Size of the model's weights on disk.
     pub bytes: u64,
-    /// The departing nodes that store it.
+    /// The departing nodes that store the model.
     pub sources: Vec<NodeId>,
-    /// Nodes that are to copy it. All but the last have failed, and retry.
+    /// The nodes that should copy the model. All but the last have failed, and are retrying.
     pub destinations: Vec<NodeId>,
-    /// Why no copy is making progress, if so.
+    /// The reason if no copy is making progress.
     pub blocked: Option<String>,
-    /// Whether it is blocked only because an owner declines: that node stores it, or could.
+    /// Whether the only obstacle is an owner who does not share a node that stores the model, or could store it.
     pub awaits_owner: bool,
 }
 
-/// Expected duration of copying so many bytes, in seconds.
+/// Expected duration of copying this many bytes, in seconds.
 pub fn copy_duration_s(bytes: u64) -> u64 {
     bytes.div_ceil(COPY_BYTES_PER_S)
 }
 
-/// The models that only nodes store which are drained, or whose lease ends soon.
+/// The models that are stored only on nodes that are draining, or whose lease ends soon.
 pub fn last_copies(state: &ClusterState, inventory: &Inventory, now_s: u64) -> Vec<LastCopy> {
     let mut copies = find(state, inventory, None, now_s);
     let absent = state.plan.nodes.keys().filter(|id| !inventory.contains_key(id));
@@ -73,7 +74,7 @@ fn planned(state: &ClusterState, node: NodeId) -> impl Iterator<Item = &ModelRec
     names.filter_map(|name| state.catalogue.get(name))
 }
 
-/// The models that are planned for these disconnected nodes, and that no connected node stores for the team.
+/// The models that are assigned to these disconnected nodes, and that no connected, sharing node stores.
 fn only_planned_on(
     state: &ClusterState,
     inventory: &Inventory,
@@ -103,7 +104,7 @@ fn is_stored_for_team(inventory: &Inventory, model: &ModelRecord) -> bool {
     serving.flat_map(|node| &node.stored).any(|own| own.is_same_version(model))
 }
 
-/// Whether a node is drained, or its lease ends so soon that the copies of its models have to start.
+/// Whether a node is draining, or its lease ends so soon that copying its models has to start now.
 pub(super) fn is_departing<'a>(
     state: &ClusterState,
     id: NodeId,
@@ -118,7 +119,7 @@ pub(super) fn is_departing<'a>(
     lease_ends_soon || state.availability(id, now_s).is_draining()
 }
 
-/// The last copies on connected nodes. `also` counts as departing too.
+/// Finds the last copies on connected nodes. The node `also` is treated as departing too.
 fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s: u64) -> Vec<LastCopy> {
     let departs = |id: NodeId, node: &NodeInventory| {
         Some(id) == also || is_departing(state, id, node.stored.iter(), now_s)
@@ -131,14 +132,14 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
         sites.values().partition(|site| departs(site.id, site.node));
     let mut assigned = BTreeMap::new();
     let mut copies = Vec::new();
-    // Other programs' servers keep their own weights.
+    // An external server, such as Ollama, manages its own weights.
     for model in state.catalogue.values().filter(|model| !model.digests.is_adopted()) {
         let sources: Vec<NodeId> =
             departing.iter().filter(|site| site.stores_same(model)).map(|site| site.id).collect();
         let is_offered = departing.iter().any(|site| site.stores_same(model) && site.node.audience.is_team());
         let mut keepers =
             remaining.iter().filter(|site| site.stores_same(model) && !site.is_barred_from(model));
-        // With a copy that it cannot get, the team loses nothing as long as the weights exist.
+        // If the departing nodes did not share the model either, any remaining copy is as good as theirs.
         let is_safe = keepers.any(|site| site.node.audience.is_team() || !is_offered);
         if sources.is_empty() || is_safe {
             continue;
@@ -162,8 +163,8 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
     copies
 }
 
-/// Chooses a model's destinations, and says why none makes progress, if so. `assigned` counts the bytes that nodes copy
-/// outside the plan.
+/// Chooses the nodes that copy a model, with the reason if none makes progress. `assigned` counts the bytes of the last
+/// copies that each node was given so far.
 fn choose(
     state: &ClusterState,
     remaining: &[&Site<'_>],
@@ -190,7 +191,7 @@ fn choose(
         };
         return (Vec::new(), Some(why));
     }
-    // The nodes that have failed keep retrying, and the best other one joins them.
+    // Nodes whose copy has failed keep retrying, and the best other node is added.
     candidates.sort_by_key(|(suitability, _)| *suitability);
     let failed = candidates.iter().filter(|(suitability, _)| !suitability.has_not_failed).count();
     let count = (failed + 1).min(MAX_DESTINATIONS);
@@ -205,17 +206,19 @@ fn choose(
     (chosen.iter().map(|site| site.id).collect(), blocked)
 }
 
-/// Orders the destinations of a last copy, field by field: the least comes first.
+/// Sort key for the destinations of a last copy, compared field by field. The smallest is the best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Suitability {
-    /// A withdrawn order deletes the partial copy and clears the failure, so orders that have failed or begun stay.
+    /// Nodes whose copy has failed or begun sort first. Dropping one would delete its partial copy and clear its
+    /// failure.
     has_not_failed: bool,
     has_not_begun: bool,
     could_not_run: bool,
     is_laptop: bool,
     is_full: bool,
     role: MachineRole,
-    /// Bytes of its other last copies: a node copies one model at a time, and many leases may end at once.
+    /// Bytes of the other last copies given to this node. A node copies one model at a time, and many leases may end at
+    /// once.
     queued: u64,
     id: NodeId,
 }

@@ -1,4 +1,5 @@
-//! Decides whether a node may copy a model to itself. Such a copy is no part of the plan, and changes no policy.
+//! Decides whether a node may fetch a model at its own request. Such a copy is not part of the plan, and changes no
+//! policy.
 
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
@@ -7,7 +8,7 @@ use crate::planner::inventory::Inventory;
 use crate::planner::rejection::Rejected;
 use crate::state::ClusterState;
 
-/// Checks a new copy, beside `reserved` bytes that the node has requested already.
+/// Checks that a node may start a copy, beside `reserved` bytes of copies that it has already requested.
 pub fn admit_own_copy(
     state: &ClusterState,
     inventory: &Inventory,
@@ -18,7 +19,7 @@ pub fn admit_own_copy(
     let sites = sites(state, inventory, now_s);
     let site = sites.get(&node).ok_or(Rejected::Away)?;
     match site.may_hold(model) {
-        // Its owner may bring back a deleted model.
+        // The node's owner may fetch a model again after deleting it.
         Ok(()) | Err(Rejected::NotCopied | Rejected::NotStored) => {}
         Err(rejected) => return Err(rejected),
     }
@@ -34,11 +35,11 @@ pub fn admit_own_copy(
     if site.could_ever_run(model) {
         return Ok(());
     }
-    // This names what the node lacks.
+    // The node cannot run the model. `fits` produces the error that says why.
     site.fits(model, &[])
 }
 
-/// The checks that hold for as long as a copy runs: an operator may change the policy meanwhile.
+/// Checks the policy for a copy. The check is repeated while the copy runs, since an operator may change the policy.
 pub fn policy_allows_copy(state: &ClusterState, node: NodeId, model: &ModelName) -> Result<(), Rejected> {
     let record = state.nodes.get(&node).filter(|record| record.approved);
     let role = record.ok_or(Rejected::Unapproved)?.role;

@@ -7,84 +7,84 @@ use pomona_common::MachineRole;
 /// Why a node does not take a model.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Rejected {
-    /// It is not connected.
+    /// The node is not connected.
     Away,
-    /// An operator has to approve it.
+    /// An operator has to approve the node.
     Unapproved,
-    /// Its last report is late.
+    /// The node's latest report is overdue.
     Suspected,
-    /// It gets no new models.
+    /// The node is cordoned: it keeps its models, but gets no new ones.
     Cordoned,
-    /// It gives up what it has.
+    /// An operator is draining the node.
     Draining,
-    /// It gives up what it has because its lease ends.
+    /// The node is draining because its rental lease ends.
     LeaseEnds,
-    /// The engine was killed with it too often.
+    /// The engine was killed too often while this model was loaded.
     Quarantined,
-    /// It leaves because memory is short.
+    /// The model is being moved off the node because memory is short.
     Relocated,
-    /// The policy is for other kinds of machine.
+    /// The model's policy excludes machines of this role.
     OtherPool(MachineRole),
     /// The model is private, and the machine is rented.
     Private,
-    /// Its engine is a server of another program.
-    Lent,
+    /// An external server, such as Ollama, was adopted as the node's engine and has its GPU.
+    AdoptedEngine,
     NoEngine,
     /// The node's version cannot run this kind of model, such as an encoder.
     NoEncoders,
-    /// The weights are not there.
+    /// The node does not store the weights, and no other node can supply them.
     NotStored,
-    /// The weights are only on machines whose owners decline copies.
+    /// The weights are only on machines whose owners do not allow copies.
     Withheld,
-    /// Its owner declines other people's requests, so a copy there would be of no use to the team.
+    /// The node serves only its owner, so a copy there would be of no use to others.
     Declines,
-    /// `everywhere` copies nothing to this node.
+    /// The node does not store the model, and the policy `everywhere` does not copy it there.
     NotCopied,
-    /// It would get a copy of a model in demand.
+    /// The node would get a copy if the model had been requested within the last hour.
     NotInDemand,
-    /// The model is in demand, but has enough replicas or waits for other copies.
+    /// The model is in demand, but has enough replicas, or has to wait for other copies to finish.
     CopyNotDue,
-    /// Other weights are there under the name.
+    /// The node stores different weights under the same name.
     OtherContents,
-    /// How much memory it has is not known.
+    /// The node's memory size is unknown.
     UnknownMemory,
-    /// Not within physical memory.
+    /// The model does not fit in physical memory beside the node's other models.
     TooLarge {
-        /// Bytes that the weights take there.
+        /// Bytes that the weights take on the node.
         need: u64,
-        /// Bytes that nothing is planned for.
+        /// Bytes left for further weights.
         room: u64,
     },
-    /// Not within the GPU's limit.
+    /// The model does not fit within the GPU's memory limit.
     TooLargeForGpu {
-        /// Bytes that the weights take there.
+        /// Bytes that the weights take on the node.
         need: u64,
-        /// Bytes that nothing is planned for.
+        /// Bytes left for further weights.
         room: u64,
         /// The GPU's limit in bytes.
         limit: u64,
     },
-    /// Its disk has no room for the weights.
+    /// The node's disk has no room for the weights.
     NoDisk {
         /// Bytes of the weights.
         need: u64,
-        /// Free bytes that nothing is planned for.
+        /// Free bytes of disk that are not reserved or planned for other copies.
         room: u64,
     },
-    /// Within physical memory, and not at the moment.
+    /// The model fits in physical memory, but too little is available right now.
     NoMemoryNow {
-        /// Bytes that the weights take there.
+        /// Bytes that the weights take on the node.
         need: u64,
-        /// Bytes to be had.
+        /// Bytes available right now.
         available: u64,
     },
-    /// It was not requested, and would take KV memory that a loaded model needs.
+    /// The model was not requested, and would take KV memory that a loaded model needs.
     ShortensContext,
     /// A copy on demand would take KV memory that another model in demand needs.
     CrowdsContext,
-    /// The system is short of memory.
+    /// The node's memory pressure, in percent, is too high.
     Pressure(f32),
-    /// `pomona stop` has unloaded it.
+    /// `pomona stop` has unloaded the model.
     Stopped,
 }
 
@@ -116,7 +116,7 @@ impl fmt::Display for Rejected {
             Rejected::NoEncoders => {
                 f.write_str("its version cannot run models of this kind: update it")
             }
-            Rejected::Lent => f.write_str("an adopted server has its GPU: run `pomona engine show` there"),
+            Rejected::AdoptedEngine => f.write_str("an adopted server has its GPU: run `pomona engine show` there"),
             Rejected::NotStored => f.write_str(
                 "not in its store, and no other node can supply it: run `pomona model pull OWNER/MODEL` there",
             ),
@@ -171,7 +171,7 @@ impl fmt::Display for Gib {
     }
 }
 
-/// Ranks how close a node came to taking a model. The highest best explains why the model has no node.
+/// Ranks how close a node came to taking a model. The highest-ranked rejection is reported for an unplaced model.
 pub(crate) fn rank(rejected: &Rejected) -> u8 {
     match rejected {
         Rejected::NotStored
@@ -183,7 +183,7 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         Rejected::Unapproved | Rejected::Declines => 2,
         Rejected::OtherPool(_)
         | Rejected::Private
-        | Rejected::Lent
+        | Rejected::AdoptedEngine
         | Rejected::NoEngine
         | Rejected::NoEncoders => 3,
         Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,

@@ -1,4 +1,5 @@
-//! Scores the nodes that can take a model, in whole numbers so that the same inventory gives the same plan everywhere.
+//! Scores the nodes that can take a model. Scores are integers, so that the same inventory gives the same plan
+//! everywhere.
 
 use std::fmt;
 
@@ -8,32 +9,32 @@ use pomona_common::{MachineRole, ModelRecord};
 
 use crate::planner::fit::Site;
 
-/// It answers there already: moving costs a load.
+/// Bonus if the model is already loaded there, since moving it costs a load.
 const LOADED: i64 = 400;
-/// The weights are there already.
+/// Bonus if the weights are already on the node's disk.
 const STORED: i64 = 500;
-/// A machine without a person at it.
+/// Bonus for a rack machine, where no user is disturbed.
 const RACK: i64 = 200;
-/// Rent that is paid whether the machine works or not.
+/// Bonus for a rented machine, whose rent is paid whether it works or not.
 const RENT_IS_PAID: i64 = 150;
-/// All memory free after it; less in proportion.
+/// Bonus if all memory stays free after the load, scaled down by the share that is used.
 const HEADROOM: i64 = 300;
-/// A joule a token; at most four times that.
+/// Penalty for each joule per token, counted up to four joules.
 const JOULE: i64 = -50;
 const THERMAL_POINTS: [(Thermal, i64); 3] =
     [(Thermal::Fair, -100), (Thermal::Serious, -300), (Thermal::Critical, -600)];
-/// The battery feeds it.
+/// Penalty for running on battery.
 const ON_BATTERY: i64 = -300;
-/// The machine is in low power mode.
+/// Penalty for low power mode.
 const LOW_POWER: i64 = -150;
-/// A person's own work keeps it busy.
+/// Penalty while the machine's user keeps it busy.
 const OCCUPIED: i64 = -150;
-/// Each other model that it holds.
+/// Penalty for each other model on the node.
 const CROWDED: i64 = -25;
-/// Another replica is on this kind of machine, and the policy asks for spread.
+/// Penalty if the policy spreads replicas over machine roles, and this role already has one.
 const SAME_POOL: i64 = -400;
 
-/// Points with what they are for, the terms that are zero left out.
+/// A total score, with its non-zero terms and their labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Score {
     pub points: i64,
@@ -60,8 +61,8 @@ impl fmt::Display for Score {
     }
 }
 
-/// How well a model would be placed on a node; `pools` are the kinds of machine that have a
-/// replica, for policies that ask for spread.
+/// Scores a node for a model. `pools` are the machine roles that already have a replica, if the policy spreads replicas
+/// over roles.
 pub(crate) fn score(site: &Site<'_>, model: &ModelRecord, pools: Option<&[MachineRole]>) -> Score {
     let node = site.node;
     let mut score = Score::default();

@@ -1,7 +1,8 @@
-//! Finds the copies that a node can delete without loss.
+//! Finds the stored models that a node can delete (prune) because other nodes keep a copy.
 //!
-//! Two nodes may prune at once, through different coordinators. So each deletion is first claimed in the audit log,
-//! which Raft orders, and does not count on a node with an earlier claim. The last claimant then finds no other holder.
+//! Two nodes may prune at once, through different coordinators. So each first writes a *claim*, its intent to delete,
+//! to the audit log, which Raft orders. A node with an earlier claim does not count as keeping the model, so the last
+//! claimant finds no other copy and keeps its own.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +15,14 @@ use crate::planner::rejection::Rejected;
 use crate::records::audit::AuditEntry;
 use crate::state::ClusterState;
 
-/// The action of a claim's audit record. Its subject is the model, and its detail is [`claim_detail`].
+/// The audit action that records a claim, a node's intent to delete a model. The record's subject is the model, and its
+/// detail is [`claim_detail`].
 pub const PRUNE_ACTION: &str = "model.prune";
-/// Time for which a claim counts, in seconds: far longer than a deletion takes to be reported, or clocks differ.
+/// Seconds for which a claim to delete a model stays valid: far longer than reporting the deletion takes, and than
+/// clock skew.
 const CLAIM_TTL_S: u64 = 300;
 
-/// Why a node keeps its copy.
+/// Why a node may not delete its copy of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kept {
     /// The node is not connected, or does not store the model.
@@ -29,7 +32,7 @@ pub enum Kept {
     Pinned,
     Planned,
     LastCopy,
-    /// The audit log has dropped entries that may have been claims.
+    /// The audit log has dropped recent entries, which may have recorded other nodes' deletions.
     ClaimsLost,
 }
 
@@ -47,19 +50,21 @@ impl Kept {
     }
 }
 
-/// The id comes first, because details are shortened and names change.
+/// The text that identifies the deleting node in an audit record. The id comes first, because long details are
+/// truncated and names can change.
 pub fn claim_detail(state: &ClusterState, node: NodeId) -> String {
     format!("{node} ({})", state.node_name(node))
 }
 
-/// Number of the node's latest claim of a model in the audit log.
+/// The number of the audit entry in which the node last announced deleting a model.
 pub fn latest_claim(state: &ClusterState, node: NodeId, model: &ModelName) -> Option<u64> {
     let mut entries = state.audit.latest.iter().rev();
     let found = entries.find(|entry| is_claim(entry, node, model));
     found.map(|entry| entry.number)
 }
 
-/// The other nodes that keep a model if `node` deletes it. Claims count if their number is below `claim`.
+/// The other nodes that keep a model if `node` deletes it. Nodes that announced their own deletion before audit entry
+/// `claim` do not count.
 pub fn spare_copy(
     state: &ClusterState,
     inventory: &Inventory,
@@ -102,7 +107,7 @@ pub fn spare_copy(
     Ok(holders)
 }
 
-/// Whether a node has a sound copy of a model, may keep it, serves the team, and stays in the cluster.
+/// Whether a node has an intact copy of a model, may keep it, shares it with others, and stays in the cluster.
 fn is_reliable_holder(
     state: &ClusterState,
     id: NodeId,
@@ -113,7 +118,7 @@ fn is_reliable_holder(
     let is_barred =
         matches!(policy_allows_copy(state, id, &model.name), Err(Rejected::Private | Rejected::Unapproved));
     node.stored.iter().any(|own| own.is_same_version(model))
-        // Its files may be damaged.
+        // After a failed load, the node's files may be damaged.
         && !node.failed.contains(&model.name)
         && !node.report_age.is_late()
         && !is_barred

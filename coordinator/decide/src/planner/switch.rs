@@ -1,7 +1,7 @@
-//! Chooses the node on which a request whose model has no place gets the memory of other models.
+//! Chooses the node that evicts other models for a request whose own model is unplaced (a model *switch*).
 //!
-//! The coordinator that has the request commits this step itself, and chooses again while the request is parked. The
-//! node decides when the models change places.
+//! The coordinator that has the request commits this plan step itself, and chooses again while the request waits. The
+//! node decides when exactly the models are swapped.
 
 use std::collections::BTreeSet;
 
@@ -10,25 +10,26 @@ use pomona_common::{ModelName, ModelRecord, NodeId, Request};
 use crate::fallback::RequestScope;
 use crate::planner::Planning;
 use crate::planner::fit::Site;
-use crate::planner::giving_way::MemoryClaim;
+use crate::planner::giving_way::EvictionPriority;
 use crate::planner::inventory::Inventory;
 use crate::records::placement::{PlanStep, Replicas};
 use crate::state::ClusterState;
 
-/// Seconds without a request after which a model counts as idle. Shorter pauses are an agent's tool calls.
+/// Seconds without a request after which a model counts as idle. Shorter pauses are typically an agent's tool calls.
 const IDLE_S: u64 = 5;
 
-/// The outcome for a request whose model fits only in place of others.
+/// The outcome for a request whose model fits only if others are evicted.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Switch {
     Step(PlanStep),
-    /// A more urgent class uses the others. The request waits on this node, and the plan stays until they are unused.
+    /// A more urgent class is using the models to evict. The request waits on this node, and the plan is unchanged
+    /// until they are unused.
     Wait(NodeId),
-    /// Why the others stay.
+    /// The reason why the other models cannot be evicted.
     Refused(String),
 }
 
-/// What a switch on a node takes from the users of the models that leave. Compared field by field.
+/// The cost of a model switch to the users of the evicted models. Compared field by field; the smallest wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Disruption {
     is_active: bool,
@@ -37,14 +38,14 @@ struct Disruption {
     node: NodeId,
 }
 
-/// A possible switch on one node.
+/// A possible model switch on one node: the models to evict, and the cost.
 struct Eviction {
     disruption: Disruption,
     victims: Vec<ModelName>,
 }
 
-/// Makes room for a request that came to an endpoint of the machine `own`. `None` if its model has a place, gets one
-/// from the next plan, or fits nowhere.
+/// Evicts models to make room for a request that arrived at the node `own`. `None` if the request's model is already
+/// placed, will be placed by the next plan, or fits nowhere.
 pub fn switch(
     state: &ClusterState,
     inventory: &Inventory,
@@ -59,12 +60,12 @@ pub fn switch(
         return None;
     }
 
-    // A place behind other models' answers is exchanged only for an idle node.
+    // If the model is already placed but waits for other models' requests to finish, move it only to an idle node.
     let blocked = Vec::from_iter(places.iter().map(|site| site.id));
     let has_place = !blocked.is_empty();
     let crowded = planning.crowded_sites(model, request);
-    let claim = MemoryClaim::of(request, own);
-    match planning.least_disruptive(&crowded, model, claim) {
+    let priority = EvictionPriority::of(request, own);
+    match planning.least_disruptive(&crowded, model, priority) {
         Ok(Eviction { disruption, victims }) if !(has_place && disruption.is_active) => {
             planning.replace(disruption.node, victims, model);
             for node in blocked {
@@ -72,16 +73,18 @@ pub fn switch(
             }
             planning.step().map(Switch::Step)
         }
-        Err(refusal) if !has_place => match planning.least_disruptive(&crowded, model, claim.after_waiting())
-        {
-            Ok(later) => Some(Switch::Wait(later.disruption.node)),
-            Err(lasting) => lasting.or(refusal).map(Switch::Refused),
-        },
+        Err(refusal) if !has_place => {
+            match planning.least_disruptive(&crowded, model, priority.after_waiting()) {
+                Ok(later) => Some(Switch::Wait(later.disruption.node)),
+                Err(lasting) => lasting.or(refusal).map(Switch::Refused),
+            }
+        }
         Ok(_) | Err(_) => None,
     }
 }
 
-/// Whether a request that is parked on a node would get its model on another one without waiting for answers.
+/// Whether a request that waits on the node `parked_on` could get its model on another node, without waiting there for
+/// other models' requests.
 pub fn has_other_place(
     state: &ClusterState,
     inventory: &Inventory,
@@ -100,7 +103,8 @@ pub fn has_other_place(
     })
 }
 
-/// The `models` that a request loads in place of others, at least one of a node's owner at its own endpoint.
+/// The subset of `models` that a request could load by evicting others, at least if it is sent to a node's own
+/// endpoint.
 pub fn switchable<'m>(
     state: &ClusterState,
     inventory: &Inventory,
@@ -124,13 +128,13 @@ pub fn switchable<'m>(
     found
 }
 
-/// Whether a node that is to hold a model first has to let active ones finish.
+/// Whether a model's load on a node has to wait for evicted models to finish their requests.
 fn is_blocked(site: &Site<'_>, model: &ModelRecord) -> bool {
     let mut leaving = site.node.loaded.iter().filter(|loaded| !site.holds.contains(loaded));
     !site.node.loaded.contains(&model.name) && leaving.any(|other| is_active(site, other))
 }
 
-/// Whether a model answers on a node, or did a moment ago.
+/// Whether a model is serving requests on a node, or did so within `IDLE_S`.
 fn is_active(site: &Site<'_>, model: &ModelName) -> bool {
     let reported = site.reported_use(model);
     site.node.busy.contains(model)
@@ -145,10 +149,11 @@ impl<'a> Planning<'a> {
 
         let crowded = self.crowded_sites(model, request);
         let mut sites = crowded.iter().filter_map(|id| self.sites.get(id));
-        sites.any(|site| self.giving_way(site, model, MemoryClaim::of(request, Some(site.id))).is_ok())
+        sites.any(|site| self.giving_way(site, model, EvictionPriority::of(request, Some(site.id))).is_ok())
     }
 
-    /// Gives a node's memory back to the models that it still has loaded, since `model` has a better place.
+    /// Cancels a pending switch to `model` on a node, because a better node was found. The evicted models that are
+    /// still loaded are assigned again.
     fn undo_switch(&mut self, node: NodeId, model: &'a ModelRecord) {
         let Some(site) = self.sites.get(&node) else {
             return;
@@ -167,7 +172,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// The nodes that hold a request's model, and may answer it.
+    /// The nodes on which a request's model is placed, and that may serve the request.
     fn places(&self, model: &ModelRecord, request: &Request) -> Vec<&Site<'a>> {
         let policy = self.state.placement.policy(&model.name);
         let holders = self.sites.values().filter(|site| site.is_place_of(model, &policy));
@@ -178,7 +183,8 @@ impl<'a> Planning<'a> {
         self.state.rank_for(RequestScope::of(request), site.id, site.node.audience).is_some()
     }
 
-    /// The further nodes that could answer the request once they have unloaded other models; none if any has room.
+    /// The other nodes that could serve the request after evicting models. Empty if any node has room without an
+    /// eviction.
     fn crowded_sites(&mut self, model: &'a ModelRecord, request: &Request) -> Vec<NodeId> {
         let policy = self.state.placement.policy(&model.name);
         if policy.replicas == Replicas::Count(0) {
@@ -199,9 +205,10 @@ impl<'a> Planning<'a> {
             }
         }
 
-        // The next plan gives a model without a place any node that has room, even one that it had to leave.
+        // The next plan puts an unplaced model on any node with room, even one that the model had to leave, so no
+        // eviction is needed then.
         for site in self.sites.values_mut().filter(|site| storing.contains(&site.id)) {
-            site.homeless.insert(&model.name);
+            site.unplaced.insert(&model.name);
             if site.could_take(model, &policy).is_ok() {
                 return Vec::new();
             }
@@ -209,17 +216,17 @@ impl<'a> Planning<'a> {
         usable
     }
 
-    /// The best switch on any of these nodes, or the first reason for which one keeps its models.
+    /// The least disruptive switch on any of these nodes, or else the first node's reason for keeping its models.
     fn least_disruptive(
         &self,
         nodes: &[NodeId],
         model: &ModelRecord,
-        claim: MemoryClaim,
+        priority: EvictionPriority,
     ) -> Result<Eviction, Option<String>> {
         let mut evictions = Vec::new();
         let mut refusal = None;
         for site in nodes.iter().filter_map(|id| self.sites.get(id)) {
-            match self.giving_way(site, model, claim) {
+            match self.giving_way(site, model, priority) {
                 Ok(victims) => evictions.push(self.eviction(site, &victims)),
                 Err(why) => refusal = refusal.or(why),
             }
@@ -230,7 +237,7 @@ impl<'a> Planning<'a> {
     fn eviction(&self, site: &Site<'a>, victims: &[&ModelRecord]) -> Eviction {
         let victims = Vec::from_iter(victims.iter().map(|victim| victim.name.clone()));
         let disruption = Disruption {
-            // Models that the plan has taken off the node have to finish as well.
+            // Models that the plan has already removed from the node have to finish their requests too.
             is_active: site.node.loaded.iter().any(|loaded| {
                 (victims.contains(loaded) || !site.holds.contains(loaded)) && is_active(site, loaded)
             }),

@@ -154,8 +154,8 @@ impl GateBook {
         self.open.get(&node).into_iter().flatten()
     }
 
-    /// How far a node may shed work for its gates, and why. Comfort is not among them: the
-    /// ladder reads the watts themselves.
+    /// How far a node may shed work for its gates, and why. The power budget's gate is not among them:
+    /// the ladder reads the watts themselves.
     pub fn shed_levels(&self, node: NodeId) -> impl Iterator<Item = (ShedLevel, String)> {
         let open = self.of(node).filter(|((gate, _), _)| *gate != Gate::Comfort);
         open.filter_map(|((gate, _), open)| {

@@ -46,7 +46,7 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             (_, Availability::Cordoned) => Some(Rejected::Cordoned),
             (_, Availability::Draining { .. }) => Some(Rejected::Draining),
             (Some(node), _) if node.lacks_engine => Some(Rejected::NoEngine),
-            (Some(node), _) if node.lent => Some(Rejected::Lent),
+            (Some(node), _) if node.has_adopted_engine => Some(Rejected::AdoptedEngine),
             (Some(node), _) if listed.is_some_and(|model| node.is_too_old_for(model)) => {
                 Some(Rejected::NoEncoders)
             }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use super::*;
 
 const VOCAB: u32 = 248_320;
-/// From `<|endoftext|>` on; `<tool_call>` and `</think>` are among them.
+/// Qwen3.5's special tokens, from `<|endoftext|>` on. They include `<tool_call>` and `</think>`.
 const SPECIAL_TOKENS: std::ops::Range<u32> = 248_044..VOCAB;
 
 fn after(text: &[u32]) -> DraftVocabulary {

@@ -1,4 +1,5 @@
-//! Checkpoints of recurrent states and sliding windows: where they are taken, and which are dropped first.
+//! Decides where checkpoints of recurrent states and sliding windows are taken, and which are dropped first. A
+//! *boundary* is the end of a chat message, and a *branch* the end of a prefix that other conversations share.
 
 use std::time::Duration;
 
@@ -9,14 +10,14 @@ use crate::image_span::end_before;
 use crate::kv_pool::RowId;
 
 const MAX_CHECKPOINTS_PER_ROW: usize = 8;
-/// Divisor of the budget beyond which a row keeps only the checkpoints at its boundaries.
+/// A row drops its periodic checkpoints once its checkpoints exceed the KV budget divided by this.
 const CHECKPOINT_BUDGET_DIVISOR: u64 = 4;
-/// Distance of periodic checkpoints, in tokens. They bound what an edited history or a trimmed row loses.
+/// Tokens between periodic checkpoints. They bound the recomputation after an edited history or a partial eviction.
 const CHECKPOINT_INTERVAL: u32 = 8192;
-/// Tokens with which templates begin an answer, at most: the next turn may have others there.
+/// Most tokens that a chat template appends to open the assistant's message. The next turn's prompt may differ there.
 pub(super) const GENERATION_PROMPT_TOKENS: u32 = 16;
 
-/// A position at which a prefill step has to end, for a checkpoint.
+/// A position at which a prefill chunk has to end, so that a checkpoint can be taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub(crate) position: u32,
@@ -34,7 +35,7 @@ impl Cut {
 }
 
 impl Row {
-    /// Ranks inherited checkpoints by the boundaries of a new prompt.
+    /// Re-ranks the checkpoints inherited from a cached prefix by the message boundaries of the new prompt.
     pub(super) fn rank_checkpoints(&mut self, boundaries: &[u32]) {
         for checkpoint in &mut self.checkpoints {
             if boundaries.iter().any(|at| serves(checkpoint.position, *at)) {
@@ -45,8 +46,8 @@ impl Row {
         }
     }
 
-    /// Index of the checkpoint to drop first, up to a rank. Periodic ones are thinned out evenly; of others the earliest
-    /// goes, since the next turn needs the last.
+    /// Index of the least valuable checkpoint with at most this rank. Periodic ones are thinned out evenly. Among
+    /// others the earliest is chosen, since the conversation's next turn needs the latest.
     pub(super) fn least_checkpoint(&self, up_to: Rank) -> Option<usize> {
         let key = |index: &usize| {
             let Checkpoint { position, rank, .. } = self.checkpoints[*index];
@@ -57,7 +58,7 @@ impl Row {
         indices.min_by_key(key)
     }
 
-    /// Bytes of its checkpoints up to a rank.
+    /// Bytes of the row's checkpoints with at most this rank.
     pub(super) fn checkpoint_bytes(&self, up_to: Rank) -> u64 {
         let counted = self.checkpoints.iter().filter(|saved| saved.rank <= up_to);
         counted.map(|saved| self.cost.checkpoint(saved.position)).sum()
@@ -65,7 +66,7 @@ impl Row {
 }
 
 impl KvCache {
-    /// Plans the checkpoints of a row that prefills `prompt` tokens and may grow to `longest`.
+    /// Plans the checkpoint positions of a sequence that prefills `prompt` tokens and may grow to `longest`.
     pub(crate) fn plan_cuts(
         &self,
         id: RowId,
@@ -98,7 +99,7 @@ impl KvCache {
         cuts
     }
 
-    /// Takes the checkpoint of a cut that a row has reached, if memory allows.
+    /// Takes a planned checkpoint when the prefill has reached its position, if memory allows.
     pub(crate) fn save_checkpoint(&mut self, id: RowId, cut: Cut, now: Duration) {
         let bytes = self.rows[&id].cost.checkpoint(cut.position);
         loop {
@@ -128,7 +129,7 @@ impl KvCache {
         }
     }
 
-    /// Whether a row has a checkpoint for other prompts that no cached row has.
+    /// Whether a row has a checkpoint at the end of a shared prefix that no cached row has yet.
     pub(super) fn holds_uncached_branch(&self, id: RowId) -> bool {
         let cached = || self.rows.values().filter(|row| !row.is_running).flat_map(|row| &row.checkpoints);
         let mut branches = self.rows[&id].checkpoints.iter().filter(|saved| saved.rank == Rank::Branch);

@@ -1,7 +1,8 @@
-//! Decides which parts of a row go to disk, and how far a prompt is restored from it.
+//! Decides which parts of a conversation's KV are saved to disk, and how far a prompt is restored from there.
 //!
-//! Full-attention KV is stored in blocks. A tail holds the rest of a prefix: the KV after its last full block, with the
-//! recurrent states and sliding windows at its end.
+//! Full-attention KV is stored in *blocks*. A *tail* is the file that makes a prefix resumable: the KV after its last
+//! full block, with a snapshot of the recurrent states and sliding windows at its end. A *turn* is one request of a
+//! conversation, and its *question* is the last user message.
 
 pub(super) mod copy;
 
@@ -16,41 +17,46 @@ use crate::image_span::end_before;
 use crate::kv_pool::{CheckpointId, KvSlot, RowId};
 use crate::row_cost::RowCost;
 
-/// Tokens in a block on disk: 16 MiB for Qwen3.5-9B, which is copied between two steps without a noticeable pause.
+/// Tokens in a KV block on disk: 16 MiB for Qwen3.5-9B, which can be copied between two steps without a noticeable
+/// pause.
 pub const BLOCK_TOKENS: u32 = 512;
-/// Shortest conversation that is saved. Shorter ones are prefilled within seconds.
+/// Shortest conversation that is saved to disk, in tokens. Shorter ones are prefilled within seconds.
 const MIN_SAVED_TOKENS: u32 = 2 * BLOCK_TOKENS;
-/// An answer is saved if it exceeds this fraction of its conversation. Many templates drop or rewrite answers.
+/// The KV of generated tokens is saved only if they exceed the conversation's length divided by this. Many chat
+/// templates drop or rewrite them in the next turn.
 const ANSWER_DIVISOR: u32 = 32;
-/// Bytes of tails that a turn may write, in percent of the KV since the last stored one. A 27B model with recurrent
-/// states then writes a tail every 4,000 tokens.
+/// Write allowance for tails (state snapshots), in percent of the KV bytes added since the last stored tail. A 27B
+/// model with recurrent states then writes one every 4,000 tokens.
 const TAIL_PERCENT: u64 = 66;
-/// Tokens after which a tail is written whatever it weighs: some models have little or no full-attention KV.
+/// Tokens after which a tail (state snapshot) is written regardless of its size, since some models have little or no
+/// full-attention KV to earn an allowance.
 const MAX_UNSAVED_TOKENS: u32 = 16_384;
 
-/// The prefixes of a finished turn that belong on disk.
+/// The prefixes of a finished conversation turn that should be saved to disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavePlan {
     pub model: ModelName,
     pub salt: u64,
-    /// Tokens up to the last tail.
+    /// The tokens of the longest prefix to save.
     pub tokens: Vec<u32>,
-    /// Positions of the tails, ascending.
+    /// Ascending lengths of the prefixes to save. Each gets a tail, the snapshot from which it can be resumed.
     pub tails: Vec<u32>,
-    /// Position of the tail that the next turn is sure to share. Later ones hold the answer.
+    /// End of the prefix that the next turn is sure to share. Longer prefixes include generated tokens.
     pub prompt_end: u32,
-    /// End of the last user message. Many templates rewrite all that follows it when the next one comes.
+    /// End of the last user message. Many chat templates rewrite everything after it when the next user message
+    /// arrives.
     pub question_end: u32,
     /// End of the system prompt, which other conversations may need.
     system_end: Option<u32>,
     cost: RowCost,
-    /// Whether the turn's blocks were saved before, and its deferred tails are due now.
+    /// Whether this is the deferred second save of a turn: its KV blocks are on disk, and its state snapshots are now
+    /// due.
     pub is_final: bool,
 }
 
 impl SavePlan {
-    /// The tails that belong on disk now, given the positions of the `stored` ones of these tokens. The next turn
-    /// would supersede the others, so they are deferred.
+    /// The positions of the tails (state snapshots) to write now, given those already `stored` for these tokens. The
+    /// others are deferred, since the next turn would probably supersede them.
     pub fn due_tails(&self, stored: &[u32]) -> Vec<u32> {
         let is_due = |end: &u32| self.is_final || stored.contains(end);
         let (mut due, mut others): (Vec<u32>, Vec<u32>) = self.tails.iter().copied().partition(is_due);
@@ -60,7 +66,8 @@ impl SavePlan {
         if added >= MAX_UNSAVED_TOKENS {
             allowance = allowance.max(self.tail_bytes(self.prompt_end));
         }
-        // The prompt's tail goes first: it resets the allowance, which is therefore spent only once.
+        // The snapshot at the prompt's end goes first. Storing it resets the allowance, so the allowance is never spent
+        // twice.
         others.sort_by_key(|end| *end != self.prompt_end);
         for end in others {
             let Some(left) = allowance.checked_sub(self.tail_bytes(end)) else {
@@ -72,13 +79,15 @@ impl SavePlan {
         due
     }
 
-    /// Size of a tail; of an answer's, with the blocks between it and the prompt.
+    /// Bytes to write for the tail (state snapshot) at `end`. Beyond the prompt, this includes the KV blocks of the
+    /// generated tokens.
     fn tail_bytes(&self, end: u32) -> u64 {
         let start = end.min(self.prompt_end) / BLOCK_TOKENS * BLOCK_TOKENS;
         self.cost.checkpoint(end) + u64::from(end - start) * self.cost.token
     }
 
-    /// Whether a prompt is a later turn of this conversation. A new question may rewrite the tool loop.
+    /// Whether a prompt is a later turn of this conversation. After a new user message, only the tokens up to the
+    /// previous one must match, since templates may rewrite the tool calls between them.
     pub(crate) fn is_continued_by(&self, prompt: Prompt<'_>) -> bool {
         let shared = match prompt.message_ends().0 > self.question_end {
             true => self.question_end,
@@ -88,7 +97,8 @@ impl SavePlan {
             && prompt.tokens.starts_with(&self.tokens[..shared as usize])
     }
 
-    /// Whether a stored tail at this position of the tokens belongs to an earlier turn, so that a later one replaces it.
+    /// Whether this save makes a stored tail (state snapshot) at `position` obsolete, because it belongs to an earlier
+    /// turn.
     pub fn supersedes(&self, position: u32) -> bool {
         let is_question = self.question_end < self.prompt_end && serves(position, self.question_end);
         let is_shared = is_question || self.system_end.is_some_and(|end| serves(position, end));
@@ -96,41 +106,43 @@ impl SavePlan {
     }
 }
 
-/// Location of a prefix in memory, valid until the next change of the cache.
+/// Location of a prefix's KV in memory, valid until the cache next changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KvSource {
     pub slot: KvSlot,
-    /// Holds the states and windows at the prefix's end, unless the row itself does.
+    /// The checkpoint with the recurrent states and sliding windows at the prefix's end; `None` if the row itself has
+    /// them.
     pub checkpoint: Option<CheckpointId>,
 }
 
-/// Position up to which a row with `cached` tokens is restored, if that saves enough prefill. The disk has the first
-/// `in_blocks` tokens in full blocks, and its last matching tail ends at `tail`.
+/// The position up to which a sequence with `cached` tokens is restored from disk, if that saves enough prefill. The
+/// disk has the first `in_blocks` tokens in full KV blocks, and its last matching state snapshot is at `tail`.
 pub fn restore_target(needs_tail: bool, cached: u32, in_blocks: u32, tail: Option<u32>) -> Option<u32> {
     let target = tail.max((!needs_tail).then_some(in_blocks))?;
     (target >= cached + MIN_STATE_TOKENS).then_some(target)
 }
 
-/// Number of tails that a turn of `len` tokens gets beside its prompt's. They add at most half of its row's size.
+/// How many tails (state snapshots) a turn of `len` tokens may save besides the one at its prompt's end. Together they
+/// take at most half the size of its KV.
 fn further_tails(cost: RowCost, len: u32) -> usize {
     let tail_bytes = cost.checkpoint(len) + cost.token * u64::from(BLOCK_TOKENS);
     (cost.of(len.into()) / 2 / tail_bytes.max(1)) as usize
 }
 
-/// The longest prefix of at most `limit` tokens that can be continued from [rows that share them](KvCache::sharing).
+/// The longest reusable prefix of at most `limit` tokens among the rows from [`KvCache::sharing`].
 fn longest_reusable(rows: &[(&Row, u32)], limit: u32) -> u32 {
     let lengths = rows.iter().map(|(row, common)| row.reusable(limit.min(*common)));
     lengths.max().unwrap_or(0)
 }
 
 impl KvCache {
-    /// Rows in a scope, each with the number of leading tokens that it shares with `tokens`.
+    /// The KV rows with this model and salt, each with the length of its common prefix with `tokens`.
     fn sharing(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> Vec<(&Row, u32)> {
         let rows = self.rows.values().filter(|row| row.is_in_scope(model, salt));
         rows.map(|row| (row, common_prefix(&row.tokens, tokens))).collect()
     }
 
-    /// Marks the cached rows of a turn that is saved with all its tails.
+    /// Marks the cached rows of a turn as fully saved to disk, which makes them cheap to evict.
     pub(crate) fn note_on_disk(&mut self, plan: &SavePlan) {
         let prompt = &plan.tokens[..plan.prompt_end as usize];
         for row in self.rows.values_mut() {
@@ -138,9 +150,10 @@ impl KvCache {
         }
     }
 
-    /// Plans the save of a turn that has ended. The first `prompt_len` of its tokens are the prompt.
+    /// Plans the save of a finished conversation turn. The first `prompt_len` of its tokens are the prompt.
     pub(crate) fn plan_save(&self, turn: Prompt<'_>, prompt_len: u32) -> Option<SavePlan> {
-        // Without messages it may be a completion from an editor that does not mark its requests.
+        // A prompt without chat messages may be an editor's code completion, which is not worth saving unless it is
+        // long.
         let least = match turn.boundaries {
             [] => MAX_SHARED_CAPACITY,
             _ => MIN_SAVED_TOKENS,
@@ -183,12 +196,13 @@ impl KvCache {
         })
     }
 
-    /// The longest prefix of these tokens that can be continued from a row, running or not.
+    /// Length of the longest prefix of `tokens` that can be resumed from any KV row, running or cached.
     pub(crate) fn exportable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
         longest_reusable(&self.sharing(model, salt, tokens), u32::MAX)
     }
 
-    /// Finds a row with these tokens, and for a tail with the states at their end.
+    /// Finds the KV of `tokens` in memory. With `is_tail`, the recurrent states and sliding windows at their end must
+    /// be available too.
     pub(crate) fn source(
         &self,
         model: &ModelName,
@@ -208,21 +222,22 @@ impl KvCache {
         })
     }
 
-    /// Bytes of the rows that run or have not expired, with their checkpoints.
+    /// Bytes of the KV rows that are running or cached and unexpired, with their checkpoints.
     fn warm_bytes(&self, now: Duration) -> u64 {
         let is_warm = |row: &&Row| row.is_running || row.expiry() > now;
         let bytes = |row: &Row| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
         self.rows.values().filter(is_warm).map(bytes).sum()
     }
 
-    /// Whether a long row for a mostly new prompt would take its memory from cached rows that have not expired.
+    /// Whether admitting a long, mostly uncached prompt would evict cached rows that have not expired.
     pub(crate) fn displaces_rows(&self, prompt: Prompt<'_>, size: RowSize, now: Duration) -> bool {
         size.is_own
             && self.warm_bytes(now) + size.bytes > self.budget
             && (self.cached_prefix(prompt) as usize) < prompt.tokens.len() / 2
     }
 
-    /// Whether any prompt may take memory from such rows by the end of its turn. Trimming a row loses its tails.
+    /// Whether a prompt may cause the partial eviction of unexpired rows by the time it finishes. That would lose their
+    /// unsaved state snapshots.
     pub(crate) fn may_trim_rows(&self, prompt: Prompt<'_>, size: RowSize, now: Duration) -> bool {
         let rows = self.sharing(prompt.model, prompt.salt, prompt.tokens);
         let cached = longest_reusable(&rows, u32::MAX);
@@ -231,13 +246,14 @@ impl KvCache {
         let last_turns =
             rows.iter().filter(|(row, common)| row.is_continued_by(*common) && row.expiry() > now);
         let reused = last_turns.map(|(row, _)| row.size().bytes).max().unwrap_or(0);
-        // A shared row is copied out when its turn ends.
+        // A row in a shared slab counts twice, since it is copied when it is cached.
         let row = if size.is_own { size.bytes } else { 2 * size.bytes };
         (self.is_under_pressure && size.is_own)
             || self.warm_bytes(now) + row + checkpoints > self.budget + reused
     }
 
-    /// A copy under a new budget, and under memory pressure if that begins; `None` if neither can evict anything.
+    /// A clone of the cache after a budget change or the onset of memory pressure, to preview the evictions. `None` if
+    /// neither can evict anything.
     pub(crate) fn shrunk(&self, budget: u64, begins_pressure: bool, now: Duration) -> Option<Self> {
         (begins_pressure || budget < self.allocated() + self.reserve).then(|| {
             let mut shrunk = self.clone();
@@ -247,14 +263,15 @@ impl KvCache {
         })
     }
 
-    /// Records that the states and windows of a running row are being replaced. Only its checkpoints stay valid.
+    /// Records that a restore is overwriting a running row's recurrent states and sliding windows. Only its checkpoints
+    /// stay valid.
     pub(crate) fn invalidate_states(&mut self, id: RowId) {
         if let Some(row) = self.rows.get_mut(&id) {
             (row.has_valid_state, row.ring_start) = (false, u32::MAX);
         }
     }
 
-    /// Records that a running row was filled with these tokens, which continue those that it had.
+    /// Records that the KV of `tokens` was restored into a running row. They must extend the row's previous tokens.
     pub(crate) fn note_restored(&mut self, id: RowId, tokens: &[u32]) {
         if let Some(row) = self.rows.get_mut(&id) {
             row.tokens.extend_from_slice(&tokens[row.tokens.len()..]);

@@ -1,4 +1,5 @@
-//! Frees cached rows and checkpoints, the least valuable first. A long row loses its end before it is dropped.
+//! Evicts cached KV rows and checkpoints, the least valuable first. A long row is truncated before it is dropped
+//! entirely.
 
 use std::time::Duration;
 
@@ -9,17 +10,17 @@ use super::{KvCache, LONG_CAPACITY_STEP, SHORT_RESERVE_DIVISOR};
 use crate::kv_pool::RowId;
 use crate::row_cost::CAPACITY_STEP;
 
-/// Cached rows at most: every prompt is compared with each, and Metal limits the number of buffers.
+/// Most cached KV rows. Every new prompt is compared with each of them, and Metal limits the number of buffers.
 const MAX_CACHED_ROWS: usize = 256;
-/// Bytes of cached short rows at most, so that an editor's completions do not fill a large budget.
+/// Most bytes of cached short KV rows, so that an editor's completions do not fill a large budget.
 const MAX_SHORT_BYTES: u64 = 2 << 30;
 
-/// What may be freed.
+/// Which cached KV may be evicted. `source` is a row whose prefix is about to be copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reclaim {
-    /// Rows past their [expiry](Row::expiry), but for the source of a copy.
+    /// Only rows past their [expiry](Row::expiry), except `source`.
     Cold { source: Option<RowId> },
-    /// Everything but running rows; the source of a copy last.
+    /// Any row that is not running; `source` is evicted last.
     All { source: Option<RowId> },
 }
 
@@ -55,7 +56,7 @@ impl KvCache {
             return true;
         }
 
-        // Whatever a full batch has cached goes before any protected row.
+        // While batch fills its guaranteed slots, its cached KV is evicted before any that a user would miss.
         if protects
             && matches!(reclaim, Reclaim::All { .. })
             && (self.pool.shrink(100, 0)
@@ -78,13 +79,13 @@ impl KvCache {
         }
     }
 
-    /// Bytes of the cached rows that are also on disk, with their checkpoints.
+    /// Bytes of the cached KV rows that are also saved on disk, with their checkpoints.
     pub(crate) fn bytes_on_disk(&self) -> u64 {
         let rows = self.cached().filter(|(_, row)| row.is_on_disk);
         rows.map(|(_, row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary)).sum()
     }
 
-    /// Frees such rows until `bytes` more fit the budget.
+    /// Evicts cached rows that are also saved on disk, until `bytes` more fit the budget.
     pub(crate) fn evict_on_disk(&mut self, bytes: u64, now: Duration) {
         while self.allocated() + bytes > self.budget
             && let Some(victim) = self.least_valuable(&|_, row| row.is_on_disk)
@@ -111,7 +112,7 @@ impl KvCache {
         most.map(|(_, id, index)| self.drop_checkpoint(id, index)).is_some()
     }
 
-    /// Takes about `deficit` bytes from a cached row, or all of it.
+    /// Frees about `deficit` bytes of a cached KV row, or the whole row.
     fn evict(&mut self, id: RowId, deficit: u64, now: Duration) {
         let row = &self.rows[&id];
         if !row.is_long() || row.is_superseded {
@@ -122,7 +123,7 @@ impl KvCache {
         {
             return self.drop_checkpoint(id, index);
         }
-        // Trimming copies the row, so a cold one loses enough to make that rare.
+        // Truncating copies the row, so an expired row loses a large part at once to make that rare.
         let least = match row.expiry() <= now {
             true => row.slot.capacity / 4,
             false => LONG_CAPACITY_STEP / 2,
@@ -137,8 +138,8 @@ impl KvCache {
         self.resize(id, len.next_multiple_of(CAPACITY_STEP));
     }
 
-    /// While the system needs memory back, only the latest and the longest warm row stay cached, such as a sub-agent and
-    /// its parent, and the reserve of short ones.
+    /// Under memory pressure, only two unexpired long rows stay cached: the latest and the longest, such as a
+    /// sub-agent's and its parent's. Short rows are limited to their reserved share of the budget.
     pub(crate) fn set_pressure(&mut self, is_under_pressure: bool, now: Duration) {
         self.is_under_pressure = is_under_pressure;
         self.limit_cached(now);
@@ -159,7 +160,7 @@ impl KvCache {
         loop {
             let short = self.cached().filter(|(_, row)| !row.is_long());
             let bytes = |(_, row): (RowId, &Row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
-            // The lines of a job must not push people's conversations out by their number.
+            // A batch job's many requests must not evict users' conversations, so its rows go first.
             let of_batch = || self.least_valuable(&|_, row| row.class == Class::Batch && !row.is_long());
             let of_full_batch = || self.is_batch_full().then(of_batch).flatten();
             let victim = if short.map(bytes).sum::<u64>() > short_limit {

@@ -1,21 +1,24 @@
-//! Slabs of short rows with recurrent states.
+//! Groups short KV rows with recurrent states into shared slabs.
 //!
 //! A step that updates only some states of a slab makes MLX copy all of them. So such a row prefills in a slab of its
-//! own, and then joins rows that take part in the same steps: decoding ones of its class. A slab never has a spare row.
+//! own, and then joins a *group* of rows that run in the same steps: the decoding rows of its class. A group's slab
+//! never has an unused row.
 
 use std::time::Duration;
 
-use pomona_common::BASE_BATCH_SLOTS;
+use pomona_common::GUARANTEED_BATCH_SLOTS;
 
 use super::KvCache;
 use super::eviction::Reclaim;
 use crate::kv_pool::{KvOp, RowId, SlabId};
 
-/// Rows of one slab at most. All of them can ride in a more urgent step, and a row that joins or leaves copies few.
-const MAX_GROUP_ROWS: u32 = BASE_BATCH_SLOTS;
+/// Most rows in one group's slab. A whole group can then piggyback on a more urgent step, and little is copied when a
+/// row joins or leaves.
+const MAX_GROUP_ROWS: u32 = GUARANTEED_BATCH_SLOTS;
 
 impl KvCache {
-    /// Records that a row decodes from now on, and moves it to others that do if memory allows.
+    /// Records that a sequence has begun to decode, and moves its row into a slab with other decoding rows if memory
+    /// allows.
     pub(crate) fn begin_decoding(&mut self, id: RowId, now: Duration) {
         let Some(row) = self.rows.get(&id).filter(|row| matches!(row.slot.slab, SlabId::Group(_))) else {
             return;
@@ -32,13 +35,13 @@ impl KvCache {
 
         self.pool.resize(&model, slab, rows + 1, from.capacity, cost);
         let to = self.pool.occupy(&model, slab, id);
-        // A step that is queued ahead may have written beyond the known tokens.
+        // Copy the whole capacity, since a pipelined step may already have written beyond the known tokens.
         self.pool.push(&model, KvOp::Copy { from, to, tokens: from.capacity });
         self.set_slot(id, to);
         self.vacate(&model, from);
     }
 
-    /// The slab that a row may join, after the number of its rows.
+    /// The fullest group that a row may join: its number of rows, and its slab.
     fn fullest_open_group(&self, id: RowId) -> Option<(u32, SlabId)> {
         let row = &self.rows[&id];
         let peers = self.rows.values().filter(|other| {

@@ -1,4 +1,4 @@
-//! Gives an admitted sequence its row, with the longest cached prefix of its tokens.
+//! Gives an admitted sequence its KV row, filled with the longest cached prefix of its tokens.
 
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use crate::image_span::{ImageSpan, end_before};
 use crate::kv_pool::{KvOp, KvSlot, RowId, SlabId};
 use crate::row_cost::RowCost;
 
-/// Recent prompts that new ones are compared with.
+/// Number of recent prompts that a new one is compared with, to detect shared prefixes.
 const HISTORY_PROMPTS: usize = 64;
-/// Tokens of a prompt that are remembered for comparison. Longer prefixes are found in rows.
+/// Leading tokens of each recent prompt that are kept for comparison. Longer shared prefixes are found in the cached KV
+/// rows.
 const HISTORY_TOKENS: usize = 4096;
-/// Rows by which a shared slab grows at most.
+/// Most rows that are added to a shared slab at once.
 const MAX_SLAB_GROWTH: u32 = 32;
 
 /// The tokens of a sequence, as the cache sees them.
@@ -29,12 +30,13 @@ pub(crate) struct Prompt<'a> {
     /// Ascending lengths of prefixes that later prompts are expected to share.
     pub(crate) boundaries: &'a [u32],
     pub(crate) images: &'a [ImageSpan],
-    /// Whether a cached prefix may take the place of computing it.
+    /// Whether a cached prefix may be reused instead of being computed.
     pub(crate) reads_cache: bool,
 }
 
 impl Prompt<'_> {
-    /// Values of [`Row::question_end`] and [`Row::last_message_end`].
+    /// The ends of the last user message and of the last message, for [`Row::question_end`] and
+    /// [`Row::last_message_end`].
     pub(super) fn message_ends(&self) -> (u32, u32) {
         let nearly_all = (self.tokens.len() - self.tokens.len() / 16) as u32;
         let last = self.boundaries.last().copied().unwrap_or(nearly_all);
@@ -65,9 +67,9 @@ impl Prompt<'_> {
         }
     }
 
-    /// The hit that saves it the most prefill, if any is worth a copy.
+    /// The cache hit that saves this prompt the most prefill, if any is long enough to be worth a copy.
     fn best_of(&self, hits: impl IntoIterator<Item = Hit>) -> Option<Hit> {
-        // Beside a long prefill the fixed cost of a copy does not matter.
+        // For a long prompt the fixed cost of a copy is negligible, so any hit is used.
         let is_long = self.tokens.len() > MAX_SHARED_CAPACITY as usize;
         let least = if is_long { 1 } else { MIN_PREFIX_TOKENS };
         let hits = hits.into_iter().filter(|hit| hit.reusable >= least);
@@ -75,40 +77,42 @@ impl Prompt<'_> {
     }
 }
 
-/// The sequence that gets a row.
+/// The sequence for which a KV row is allocated.
 #[derive(Debug, Clone)]
 pub(crate) struct RowOwner {
     pub(crate) class: Class,
     pub(crate) is_editors: bool,
-    /// False if it had a row before.
+    /// Whether this is the sequence's first admission.
     pub(crate) is_new: bool,
-    /// Numbers of leading tokens that it has in common with the sequences that wait behind it.
+    /// Lengths of the prefixes that the sequence shares with those queued behind it.
     pub(crate) shared_with_waiting: Vec<u32>,
 }
 
-/// The row that a prompt got.
+/// The KV row that a prompt was given.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Placement {
     pub(crate) row: RowId,
-    /// Number of tokens that are in it already.
+    /// Number of tokens whose KV came from the prefix cache.
     pub(crate) cached: u32,
-    /// The [branch point](KvCache::branch_point) of a new prompt, else 0.
+    /// Length of the prefix that a new prompt [shares with other conversations](KvCache::branch_point), else 0.
     pub(crate) branch: u32,
 }
 
-/// A row with a prefix of a prompt.
+/// A prefix-cache hit: a KV row that shares leading tokens with a prompt.
 #[derive(Debug, Clone, Copy)]
 struct Hit {
     row: RowId,
-    /// Number of equal tokens.
+    /// Length of the common prefix.
     common: u32,
-    /// Those of them that can be continued.
+    /// The part of the common prefix that can be reused. Recurrent states and sliding windows need a checkpoint at its
+    /// end.
     reusable: u32,
     is_next_turn: bool,
 }
 
 impl KvCache {
-    /// Rows in the scope of a prompt. One token is always left to compute.
+    /// Matches a prompt against all KV rows with its model and salt. The last token is excluded, since it must be
+    /// computed to get logits.
     fn hits(&self, prompt: Prompt<'_>) -> impl Iterator<Item = Hit> {
         let tokens = &prompt.tokens[..prompt.tokens.len().saturating_sub(1)];
         let is_peer = move |row: &Row| prompt.reads_cache && row.is_in_scope(prompt.model, prompt.salt);
@@ -128,12 +132,13 @@ impl KvCache {
         prompt.best_of(self.hits(prompt))
     }
 
-    /// Number of a prompt's first tokens that are cached.
+    /// Length of the prompt's longest reusable cached prefix.
     pub(crate) fn cached_prefix(&self, prompt: Prompt<'_>) -> u32 {
         self.best_hit(prompt).map_or(0, |hit| hit.reusable)
     }
 
-    /// As [`KvCache::cached_prefix`], and keeps the last turn of a waiting prompt from early eviction.
+    /// Returns the [`KvCache::cached_prefix`] of a queued prompt, and refreshes the row of its previous turn so that it
+    /// is not evicted during the wait.
     pub(crate) fn expect(&mut self, prompt: Prompt<'_>, now: Duration) -> u32 {
         let Some(hit) = self.best_hit(prompt) else {
             return 0;
@@ -144,8 +149,8 @@ impl KvCache {
         hit.reusable
     }
 
-    /// Remembers a new prompt, and returns the prefix that it shares with other conversations: a system prompt, template or
-    /// instruction, found without configuration.
+    /// Records a new prompt, and returns the length of the prefix that it shares with other conversations. This finds
+    /// system prompts, templates and instructions without configuration.
     fn branch_point(&mut self, prompt: Prompt<'_>, hits: &[Hit], waiting: &[u32]) -> u32 {
         let Some(model) = self.models.get_mut(prompt.model) else {
             return 0;
@@ -163,14 +168,16 @@ impl KvCache {
         if hits.iter().max_by_key(|hit| hit.common).is_some_and(|hit| hit.is_next_turn && hit.reusable > 0) {
             return 0;
         }
-        // Some prompts go on alike for a few tokens by chance, and a checkpoint there would serve only those.
+        // Some prompts match for a few more tokens by chance. Choose the shortest of the nearly longest matches, so
+        // that one checkpoint serves them all.
         let longest = shared.iter().copied().max().unwrap_or(0);
         let near =
             shared.into_iter().filter(|common| *common >= MIN_BRANCH_TOKENS && serves(*common, longest));
         near.min().unwrap_or(longest)
     }
 
-    /// Gives a prompt a row of a size that the cache [holds](KvCache::holds_beside) beside the running ones.
+    /// Allocates a prompt's KV row. The caller has [checked](KvCache::holds_beside) that `size` fits beside the running
+    /// rows.
     pub(crate) fn place(
         &mut self,
         prompt: Prompt<'_>,
@@ -202,7 +209,7 @@ impl KvCache {
         Placement { row: id, cached: row.len(), branch }
     }
 
-    /// Gives a stage an empty row with the cost of its layers.
+    /// Gives a pipeline stage an empty KV row, sized for only its layers.
     pub(crate) fn place_stage(
         &mut self,
         prompt: Prompt<'_>,
@@ -218,7 +225,8 @@ impl KvCache {
         Placement { row, cached: 0, branch: 0 }
     }
 
-    /// Whether a sequence continues in a cached row itself, which loses what follows the prefix, instead of a copy.
+    /// Whether a sequence should reuse a cached row in place instead of copying its prefix. In-place reuse discards the
+    /// KV after the prefix.
     fn should_take_over(&self, hit: Hit, size: RowSize) -> bool {
         let row = &self.rows[&hit.row];
         if !size.is_own || row.is_running {
@@ -237,11 +245,12 @@ impl KvCache {
         self.rewind(hit.row, hit.reusable);
         self.rows.entry(hit.row).and_modify(|row| row.is_running = true);
         let had = self.size_of(hit.row);
-        // Admission has counted `size`, so a row that is somewhat larger is copied only if its memory is missed.
-        let is_spare = had.capacity <= size.capacity + LONG_CAPACITY_STEP
+        // Admission accounted only for `size`. A slightly larger row is kept anyway while memory is plentiful, since
+        // shrinking copies it.
+        let tolerates_excess = had.capacity <= size.capacity + LONG_CAPACITY_STEP
             && 2 * self.running_bytes() <= self.budget
             && size.reserve == 0;
-        if had.capacity < size.capacity || !is_spare {
+        if had.capacity < size.capacity || !tolerates_excess {
             let growth = size.bytes.saturating_sub(had.bytes);
             self.reclaim(growth, Reclaim::All { source: None }, now);
             self.resize(hit.row, size.capacity);
@@ -249,14 +258,14 @@ impl KvCache {
         hit.row
     }
 
-    /// Allocates a row, evicting `source` last, and copies the prefix that is cached then.
+    /// Allocates a KV row, evicting `source` last, and copies in the best prefix that is still cached afterwards.
     fn new_row(&mut self, prompt: Prompt<'_>, size: RowSize, source: Option<RowId>, now: Duration) -> RowId {
         self.last_row += 1;
         let id = self.last_row;
         let slot = self.allocate(prompt.model, id, size, source, now);
         let mut row = prompt.empty_row(self.cost(prompt.model), slot, now);
         let hit = self.best_hit(prompt);
-        // Rows with states are always new, and so are zero.
+        // Without a hit, nothing needs clearing: rows with recurrent states are freshly allocated, and so are zeroed.
         if let Some(hit) = hit {
             self.copy_prefix(hit, &mut row);
         }
@@ -282,7 +291,7 @@ impl KvCache {
         };
         let (rows, used) = self.pool.rows(model, slab);
         if rows == used {
-            // Growing rewrites the slab, so it doubles where that costs no warm row.
+            // Growing copies the slab, so double it if that evicts only expired rows.
             let doubled = rows.clamp(1, MAX_SLAB_GROWTH);
             let has_room =
                 doubled > 1 && self.reclaim(u64::from(doubled) * size.bytes, Reclaim::Cold { source }, now);

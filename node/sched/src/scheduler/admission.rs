@@ -1,50 +1,52 @@
 //! Admits sequences to slots: by urgency of the class, then by caller and queue key, as far as slots and the KV budget
-//! allow. An idle class with a batch window first collects requests; while it runs, new ones join at once.
+//! allow. An idle class with a batching window first collects requests; once it runs, new ones join at once.
 //!
-//! A sequence that waits for memory is overtaken only by those that fit beside it, so it gets its row at the latest when
-//! the sequences that ran before it have ended. Batch rows beyond the base slots enter only while nothing more urgent
-//! runs, and only into spare memory, which they give back when others need it.
+//! The first sequence that waits for memory (*blocked*) has a *reservation*: only sequences that fit beside it may
+//! overtake it. So it is admitted at the latest when the sequences that ran before it have ended. Batch sequences enter
+//! overflow slots only while nothing more urgent runs, and only into memory that no other class needs. They are
+//! preempted when another class does need it.
 
 use std::time::Duration;
 
-use pomona_common::{BASE_BATCH_SLOTS, Class, ModelName};
+use pomona_common::{Class, GUARANTEED_BATCH_SLOTS, ModelName};
 
 use crate::caching::FollowUp;
 use crate::kv_cache::{MIN_PREFIX_TOKENS, Placement, RowOwner, RowSize};
 use crate::scheduler::Scheduler;
 use crate::scheduler::prefixes::{shared_with_waiting, waits_for_prefix};
 use crate::scheduler::sharing;
-use crate::scheduler::slots::{self, SlotClaim};
+use crate::scheduler::slots::{self, SlotClass};
 use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
-/// Longest wait of a long prompt for memory. The answer of another agent can hold it for many minutes.
+/// Longest wait of a long prompt for KV memory. Another agent's generation can occupy that memory for many minutes.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
-/// Checkpoints that a chat's turn usually takes: at its system prompt, its question and its last message.
+/// Checkpoints that a chat request usually takes: after its system prompt, its last user message and its last message.
 const CHECKPOINTS_OF_TURN: u64 = 3;
-/// Short unmarked sequences from which memory is kept for an editor. An agent and its side request get all of it.
+/// Number of running short agent requests from which KV memory is reserved for an editor. With fewer, such as an agent
+/// and its side request, nothing is reserved.
 const MIN_CROWD: usize = 2;
-/// Tokens of that memory: an inline completion with its context.
+/// Tokens of KV that are reserved for an editor: one inline completion with its context.
 const EDITOR_ROW_TOKENS: u32 = 4096;
-/// Batch windows of a class that are kept until the next report.
+/// Most batching-window durations of a class that are kept until the next report.
 const MAX_KEPT_WINDOWS: usize = 1024;
 
-/// A sequence that got a slot.
+/// A sequence that was admitted to a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Admission {
     pub id: SequenceId,
-    /// Number of its tokens that come from the prefix cache.
+    /// Number of the sequence's tokens that come from the prefix cache.
     pub cached: u32,
-    /// Time since it arrived, or last returned to the queue.
+    /// Time since the sequence last entered the queue.
     pub waited: Duration,
 }
 
-/// What a sequence lacks to enter.
+/// The resource that a sequence lacks for admission.
 enum Shortage {
     Slot,
     Memory,
 }
 
-/// A sequence that gets a row once the `victims` are preempted.
+/// A sequence that can be admitted once the `victims` are preempted.
 struct Entry {
     id: SequenceId,
     size: RowSize,
@@ -58,12 +60,12 @@ enum Verdict {
         size: RowSize,
         awaits_saves: bool,
     },
-    /// The next one is tried.
+    /// The sequence stays queued, and the next one is tried.
     Skipped {
-        keeps_claim: bool,
+        keeps_reservation: bool,
     },
-    /// A limit for sequences with this claim, which does not block the others.
-    NoSlotFor(SlotClaim),
+    /// No slot is left for this slot class. Sequences of other slot classes may still be admitted.
+    NoSlotFor(SlotClass),
     NoSlot,
 }
 
@@ -77,14 +79,14 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
             continue;
         }
         let before = admitted.len();
-        // Admissions and preemptions change the queue, so this walks a copy.
+        // Admissions and preemptions change the queue, so iterate over a copy.
         let mut queue = slots::queue(scheduler, class);
         let was_idle = scheduler.sequence_counts(Some(class), None).running == 0;
         let mut closed = Vec::new();
         let mut next = 0;
         while let Some(&id) = queue.get(next) {
             next += 1;
-            if closed.contains(&SlotClaim::of_sequence(&scheduler.sequences[&id])) {
+            if closed.contains(&SlotClass::of_sequence(&scheduler.sequences[&id])) {
                 continue;
             }
             match judge(scheduler, id, blocked, scheduler.reserve()) {
@@ -92,7 +94,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                     let entry = fairest(scheduler, first, &queue[next..], blocked, scheduler.reserve());
                     if entry.id != id {
                         note_yield(scheduler, id);
-                        // The sequence that gave way is judged again.
+                        // Another caller's sequence was admitted instead, so judge this one again.
                         queue.retain(|other| *other != entry.id);
                         next -= 1;
                     }
@@ -103,7 +105,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                     }
                     admitted.extend(enter(scheduler, entry.id, size, blocked, now));
                     if size.reserve > 0 {
-                        // The engine takes the reserve before others can.
+                        // Stop here, so that the engine reserves the vision tower's memory before others take it.
                         return admitted;
                     }
                 }
@@ -114,8 +116,10 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                     wait_for_memory(scheduler, id, size, now);
                     blocked.get_or_insert(id);
                 }
-                Verdict::Skipped { keeps_claim } => blocked = blocked.or(keeps_claim.then_some(id)),
-                Verdict::NoSlotFor(claim) => closed.push(claim),
+                Verdict::Skipped { keeps_reservation } => {
+                    blocked = blocked.or(keeps_reservation.then_some(id))
+                }
+                Verdict::NoSlotFor(slot_class) => closed.push(slot_class),
                 Verdict::NoSlot => return admitted,
             }
         }
@@ -126,7 +130,8 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
     admitted
 }
 
-/// Gives the slot of the `first` sequence to one `behind` it, if that can enter too and its caller has fewer.
+/// Applies fair sharing: a sequence `behind` gets the slot of `first` if it can be admitted too, and its caller has
+/// fewer running sequences.
 fn fairest(
     scheduler: &Scheduler,
     first: Entry,
@@ -147,7 +152,8 @@ fn note_yield(scheduler: &mut Scheduler, id: SequenceId) {
     }
 }
 
-/// Counts the sequences that were admitted together to an idle class, and how long its window has held the first.
+/// Records statistics for a batch that was admitted to an idle class: its count, and how long the batching window
+/// delayed its first sequence.
 fn count_batch(scheduler: &mut Scheduler, class: Class, batch: &[Admission], now: Duration) {
     let arrivals = batch.iter().map(|admission| scheduler.sequences[&admission.id].arrived);
     let Some(first_arrival) = arrivals.min() else {
@@ -160,7 +166,7 @@ fn count_batch(scheduler: &mut Scheduler, class: Class, batch: &[Admission], now
     }
 }
 
-/// The first sequence that [`admit`] would let in now, if the vision tower had a reserve of this size.
+/// The first sequence that [`admit`] would admit now, if `reserve` bytes were set aside for the vision tower.
 pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<SequenceId> {
     let mut blocked = None;
     for class in Class::ALL {
@@ -170,7 +176,7 @@ pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<Sequ
         let mut closed = Vec::new();
         let queue = slots::queue(scheduler, class);
         for (at, &id) in queue.iter().enumerate() {
-            if closed.contains(&SlotClaim::of_sequence(&scheduler.sequences[&id])) {
+            if closed.contains(&SlotClass::of_sequence(&scheduler.sequences[&id])) {
                 continue;
             }
             match judge(scheduler, id, blocked, reserve) {
@@ -178,8 +184,10 @@ pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<Sequ
                     return Some(fairest(scheduler, first, &queue[at + 1..], blocked, reserve).id);
                 }
                 Verdict::WaitsForMemory { .. } => blocked = blocked.or(Some(id)),
-                Verdict::Skipped { keeps_claim } => blocked = blocked.or(keeps_claim.then_some(id)),
-                Verdict::NoSlotFor(claim) => closed.push(claim),
+                Verdict::Skipped { keeps_reservation } => {
+                    blocked = blocked.or(keeps_reservation.then_some(id))
+                }
+                Verdict::NoSlotFor(slot_class) => closed.push(slot_class),
                 Verdict::NoSlot => return None,
             }
         }
@@ -191,25 +199,27 @@ fn is_open(scheduler: &Scheduler, class: Class, now: Duration) -> bool {
     !scheduler.knobs.class(class).is_paused() && window_left(scheduler, class, now).is_none()
 }
 
-/// Judges a waiting sequence behind the first one that is `blocked` by memory, beside a reserve of this size.
+/// Decides whether a waiting sequence can be admitted. `blocked` is the first sequence ahead of it that waits for
+/// memory, and `reserve` the bytes set aside for the vision tower.
 fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, reserve: u64) -> Verdict {
     let sequence = &scheduler.sequences[&id];
-    let (class, claim) = (sequence.class, SlotClaim::of_sequence(sequence));
-    if slots::left_in_class(scheduler, claim) == 0 {
-        return Verdict::NoSlotFor(claim);
+    let (class, slot_class) = (sequence.class, SlotClass::of_sequence(sequence));
+    if slots::left_in_class(scheduler, slot_class) == 0 {
+        return Verdict::NoSlotFor(slot_class);
     }
     if class == Class::Batch && waits_for_prefix(scheduler, id) {
-        // It keeps its claim on memory meanwhile.
-        let keeps_claim = sequence.is_blocked;
-        return Verdict::Skipped { keeps_claim };
+        // While a sequence waits for a shared prefix, later ones must not take the memory that it was waiting for.
+        let keeps_reservation = sequence.is_blocked;
+        return Verdict::Skipped { keeps_reservation };
     }
     let Some(size) = row_size(scheduler, id, reserve) else {
-        return Verdict::Skipped { keeps_claim: false };
+        return Verdict::Skipped { keeps_reservation: false };
     };
-    if class == Class::Batch && slots::are_base_slots_taken(scheduler) && !is_spare(scheduler, size) {
-        return Verdict::NoSlotFor(claim);
+    if class == Class::Batch && slots::are_guaranteed_slots_taken(scheduler) && !may_overflow(scheduler, size)
+    {
+        return Verdict::NoSlotFor(slot_class);
     }
-    // It may overtake a blocked sequence only with memory that this one does not need.
+    // A sequence may overtake one that waits for memory only if both will fit.
     if blocked.is_some_and(|head| !fits_beside(scheduler, head, size, reserve)) {
         return Verdict::WaitsForMemory { size, awaits_saves: false };
     }
@@ -219,38 +229,39 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     match find_room(scheduler, sequence, size, reserve) {
         Ok(victims) => Verdict::Enters(Entry { id, size, victims }),
         Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves: false },
-        Err(Shortage::Slot) if claim == SlotClaim::Unmarked => Verdict::NoSlotFor(claim),
+        Err(Shortage::Slot) if slot_class == SlotClass::Unmarked => Verdict::NoSlotFor(slot_class),
         Err(Shortage::Slot) => Verdict::NoSlot,
     }
 }
 
-/// Whether a batch row beyond the base slots takes nothing from others. Its prefill would slow their answers down.
-fn is_spare(scheduler: &Scheduler, size: RowSize) -> bool {
+/// Whether a batch sequence may take an overflow slot. It must evict no user's cached conversation, and no more urgent
+/// request may be running, since its prefill would slow that down.
+fn may_overflow(scheduler: &Scheduler, size: RowSize) -> bool {
     let is_urgent = |sequence: &Sequence| sequence.class != Class::Batch && !sequence.caching.is_one_off();
     !scheduler.has_editor()
         && !scheduler.running().any(|(_, sequence)| is_urgent(sequence))
-        && scheduler.cache.has_spare(size.bytes + size.copy_bytes(), scheduler.now)
+        && scheduler.cache.fits_beside_protected(size.bytes + size.copy_bytes(), scheduler.now)
 }
 
-/// When the window of a class ends, if it is open and its batch is not full yet.
+/// The time at which a class's batching window closes; `None` if admission need not wait for it.
 pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) -> Option<Duration> {
     let paced = scheduler.paced_knobs();
     let knobs = paced.class(class);
     let queue = &scheduler.waiting[class];
     let (queue_key, id) = queue.first()?;
     if *queue_key == RESUMED_QUEUE_KEY {
-        // It continues an answer.
+        // A sequence that resumes its generation never waits for a batch.
         return None;
     }
     if knobs.is_paused() || knobs.window_ms == 0 || queue.len() as u32 >= knobs.max_slots {
         return None;
     }
     let first = &scheduler.sequences[id];
-    // A sequence that ends with its prefill, such as an encoding, has no decode steps to share.
+    // A sequence that ends with its prefill, such as an embedding, has no decode steps to batch.
     if first.left <= 1 || batch_is_running(scheduler, class, &first.model) {
         return None;
     }
-    // Queue keys are not arrival times.
+    // The queue's head may have had a head start, so search for the earliest arrival.
     let arrived = queue.iter().map(|(_, id)| scheduler.sequences[id].arrived);
     let ends = arrived.min()? + Duration::from_millis(u64::from(knobs.window_ms));
     (ends > now).then_some(ends)
@@ -260,7 +271,8 @@ fn batch_is_running(scheduler: &Scheduler, class: Class, model: &ModelName) -> b
     scheduler.sequence_counts(Some(class), Some(model)).running > 0
 }
 
-/// Size of the row that a waiting sequence needs beside a reserve; `None` if it exceeds the usable context.
+/// Size of the KV row that a waiting sequence needs, with `reserve` bytes set aside for the vision tower. `None` if the
+/// sequence exceeds the usable context.
 pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId, reserve: u64) -> Option<RowSize> {
     let sequence = &scheduler.sequences[&id];
     let context = scheduler.usable_context(&sequence.model)?;
@@ -274,7 +286,7 @@ pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId, reserve: u64) -> O
     (sequence.known() < context).then_some(size)
 }
 
-/// Sizes of the rows of running sequences that meet a condition.
+/// Sizes of the KV rows of the running sequences for which `counts` holds.
 pub(super) fn running_sizes(
     scheduler: &Scheduler,
     counts: impl Fn(SequenceId, &Sequence) -> bool,
@@ -283,17 +295,18 @@ pub(super) fn running_sizes(
     counted.filter_map(|(_, one)| Some(scheduler.cache.size_of(one.row?)))
 }
 
-/// Whether a row fits beside that of the blocked `head` and of all sequences that have overtaken it.
+/// Whether a KV row fits together with that of `head`, which waits for memory, and those of all sequences that have
+/// overtaken it.
 fn fits_beside(scheduler: &Scheduler, head: SequenceId, size: RowSize, reserve: u64) -> bool {
     let overtaking = running_sizes(scheduler, |_, one| one.overtook == Some(head));
-    // Long rows that have grown since must not keep a short one out.
+    // For a short row, ignore long rows that overtook `head`: they may have grown since, and must not keep it out.
     let overtaking = overtaking.filter(|other| size.is_own || !other.is_own);
     let sizes = overtaking.chain(row_size(scheduler, head, reserve)).chain([size]);
     scheduler.cache.holds_beside(sizes.collect(), reserve)
 }
 
-/// The largest reserve that more urgent sequences have waited for and may still need. Batch that was preempted for it
-/// would otherwise return between two images, and send them back to the queue.
+/// The most vision-tower memory that more urgent sequences were admitted with and may still need. Without it, preempted
+/// batch sequences would return between two images, and force those sequences back into the queue.
 fn promised_reserve(scheduler: &Scheduler, class: Class) -> u64 {
     let mut reserve = 0;
     for other in scheduler.sequences.values() {
@@ -304,7 +317,7 @@ fn promised_reserve(scheduler: &Scheduler, class: Class) -> u64 {
     reserve
 }
 
-/// Marks a sequence as blocked. A long prompt may then wait beyond the limit of its queue.
+/// Marks a sequence as waiting for memory. A long prompt may then wait beyond its queue timeout.
 fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now: Duration) {
     if let Some(sequence) = scheduler.sequences.get_mut(&id)
         && !sequence.is_blocked
@@ -316,24 +329,24 @@ fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now
     }
 }
 
-/// The less urgent sequences to preempt for a row of this size. They lose no token, and their KV stays cached as far as
-/// memory allows.
+/// The batch sequences to preempt so that a sequence gets a slot and a KV row of this size. They lose no token, and
+/// their KV stays cached as far as memory allows.
 fn find_room(
     scheduler: &Scheduler,
     sequence: &Sequence,
     size: RowSize,
     reserve: u64,
 ) -> Result<Vec<SequenceId>, Shortage> {
-    let (class, claim) = (sequence.class, SlotClaim::of_sequence(sequence));
+    let (class, slot_class) = (sequence.class, SlotClass::of_sequence(sequence));
     let reserve = reserve.max(promised_reserve(scheduler, class));
     let mut candidates = preemption_order(scheduler, class);
-    let mut victims = take_spare_rows(scheduler, sequence, size, &mut candidates);
-    let editors_row = row_kept_for_editor(scheduler, sequence, size);
-    // One more is preempted in each round, until there are both a slot and the memory.
+    let mut victims = take_overflow_rows(scheduler, sequence, size, &mut candidates);
+    let editors_row = row_reserved_for_editor(scheduler, sequence, size);
+    // Add one victim per round, until both a slot and the memory are free.
     loop {
         let staying = running_sizes(scheduler, |id, _| !victims.contains(&id));
         let usage = staying.chain([size]).chain(editors_row).collect();
-        let shortage = if slots::free_slots(scheduler, claim, victims.len() as u32) == 0 {
+        let shortage = if slots::free_slots(scheduler, slot_class, victims.len() as u32) == 0 {
             Shortage::Slot
         } else if !scheduler.cache.holds_beside(usage, reserve) {
             Shortage::Memory
@@ -345,27 +358,28 @@ fn find_room(
     Ok(victims)
 }
 
-/// The row that a crowd of short unmarked requests leaves to an editor, which cannot preempt them. Long rows always
-/// leave a share of the budget.
-fn row_kept_for_editor(scheduler: &Scheduler, sequence: &Sequence, size: RowSize) -> Option<RowSize> {
-    if size.is_own || SlotClaim::of_sequence(sequence) != SlotClaim::Unmarked {
+/// The KV row to reserve for an editor while many short agent requests run, since an editor cannot preempt them. Long
+/// rows need no such rule, because they always leave a share of the budget free.
+fn row_reserved_for_editor(scheduler: &Scheduler, sequence: &Sequence, size: RowSize) -> Option<RowSize> {
+    if size.is_own || SlotClass::of_sequence(sequence) != SlotClass::Unmarked {
         return None;
     }
 
-    let unmarked = running_sizes(scheduler, |_, other| SlotClaim::of_sequence(other) == SlotClaim::Unmarked);
+    let unmarked = running_sizes(scheduler, |_, other| SlotClass::of_sequence(other) == SlotClass::Unmarked);
     let short_rows = unmarked.filter(|size| !size.is_own).count();
     (short_rows >= MIN_CROWD).then(|| scheduler.cache.size_for(&sequence.model, EDITOR_ROW_TOKENS, 0))
 }
 
-/// Takes candidates for preemption from beyond the base slots, until a sequence's row evicts no protected one.
-fn take_spare_rows(
+/// Takes victims from batch's overflow slots, until the sequence's KV row fits without evicting a user's cached
+/// conversation.
+fn take_overflow_rows(
     scheduler: &Scheduler,
     sequence: &Sequence,
     size: RowSize,
     candidates: &mut Vec<SequenceId>,
 ) -> Vec<SequenceId> {
-    let has_spare_rows = |candidates: &[SequenceId]| candidates.len() > BASE_BATCH_SLOTS as usize;
-    if !has_spare_rows(candidates) {
+    let has_overflow_rows = |candidates: &[SequenceId]| candidates.len() > GUARANTEED_BATCH_SLOTS as usize;
+    if !has_overflow_rows(candidates) {
         return Vec::new();
     }
 
@@ -377,7 +391,7 @@ fn take_spare_rows(
 
     let mut victims = Vec::new();
     while missing > 0
-        && has_spare_rows(candidates)
+        && has_overflow_rows(candidates)
         && let Some(victim) = candidates.pop()
     {
         let freed = scheduler.sequences[&victim].row.map_or(0, |row| scheduler.cache.size_of(row).bytes);
@@ -387,8 +401,8 @@ fn take_spare_rows(
     victims
 }
 
-/// Running sequences that may be preempted for `class`, the first to go last: only batch, and only for a more urgent
-/// class. The latest admitted go first, because they have the least to lose.
+/// The running sequences that `class` may preempt, with the first victim last. Only batch is preempted, and only by a
+/// more urgent class. The most recently admitted go first, because they have the least to lose.
 fn preemption_order(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
     if class == Class::Batch {
         return Vec::new();
@@ -403,7 +417,7 @@ fn preemption_order(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
     order.into_iter().map(|(_, id)| id).collect()
 }
 
-/// Preempts the batch sequences beyond the slots of their class, the latest admitted ones.
+/// Preempts the batch sequences beyond their class's slot limit, which are the most recently admitted ones.
 pub(crate) fn give_back(scheduler: &mut Scheduler) {
     let slots = scheduler.knobs.batch.max_slots as usize;
     let order = preemption_order(scheduler, Class::Interactive);
@@ -413,7 +427,7 @@ pub(crate) fn give_back(scheduler: &mut Scheduler) {
 }
 
 fn preempt(scheduler: &mut Scheduler, id: SequenceId) {
-    // Without any slots, batch gives its memory back.
+    // A limit of zero batch slots means that memory is needed, so the victim's KV is then freed instead of cached.
     scheduler.vacate(id, scheduler.knobs.batch.max_slots > 0);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
         sequence.requeue(scheduler.now);
@@ -421,7 +435,7 @@ fn preempt(scheduler: &mut Scheduler, id: SequenceId) {
     }
 }
 
-/// Sends a sequence back to the front of the queue, for another KV row.
+/// Returns a sequence to the front of the queue, to get another KV row.
 pub(crate) fn readmit(scheduler: &mut Scheduler, id: SequenceId, keeps_row: bool) {
     scheduler.vacate(id, keeps_row);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
@@ -430,7 +444,7 @@ pub(crate) fn readmit(scheduler: &mut Scheduler, id: SequenceId, keeps_row: bool
     }
 }
 
-/// Moves a sequence from its queue into a slot, with a row that starts as its longest cached prefix.
+/// Moves a sequence from its queue into a slot, with a KV row that starts with its longest cached prefix.
 fn enter(
     scheduler: &mut Scheduler,
     id: SequenceId,
@@ -453,14 +467,14 @@ fn enter(
     };
     if is_first {
         sequence.keeps_row = match sequence.caching.follow_up {
-            // Most batch work has no next turn, but it may share a prefix.
+            // Most batch requests have no follow-up, so their KV is cached only if they share a prefix.
             FollowUp::Possible => class != Class::Batch || cached.max(branch) >= MIN_PREFIX_TOKENS,
             FollowUp::Certain => true,
             FollowUp::Never => false,
         };
     }
     let lengths = (sequence.known(), sequence.known() + sequence.left);
-    // Steps end at checkpoints only where something may return to them.
+    // Checkpoints split prefill chunks, so plan them only if the KV may be reused.
     let needs_checkpoints = sequence.stage.is_none() && (sequence.keeps_row || size.is_own);
     sequence.cuts =
         if needs_checkpoints { cache.plan_cuts(row, lengths, prompt, branch) } else { Vec::new() };

@@ -1,4 +1,5 @@
-//! Paces agents, that is, unmarked interactive sequences.
+//! Limits agents to a duty cycle. An agent's request is an unmarked one: it names no class, and so counts as
+//! interactive.
 
 use std::time::Duration;
 
@@ -7,17 +8,18 @@ use pomona_common::Class;
 use super::Scheduler;
 use crate::sequence::Sequence;
 
-/// Time before a queued sequence expires from which nothing rests, so that the pace makes no request fail.
+/// Throttling stops this long before a queued sequence would time out, so that it makes no request fail.
 const QUEUE_MARGIN: Duration = Duration::from_secs(60);
 
 impl Scheduler {
-    /// Sets the percentage of time for the turns of agents. Less urgent work uses their rests only for turns that it
-    /// has earned.
+    /// Sets the duty cycle of agents' steps, in percent. Less urgent work runs in their pauses only for its usual share
+    /// of steps.
     pub fn set_agent_pace(&mut self, percent: u32) {
         self.agent_pace.set(percent.max(1));
     }
 
-    /// Whether agents rest between their turns now. They do not beside a marked request, whose steps they share.
+    /// Whether agents are throttled now. They are not while an editor's request is present, since it shares their
+    /// steps.
     pub fn paces_agents(&self) -> bool {
         let interactive = || self.sequences.values().filter(|sequence| sequence.class == Class::Interactive);
         let can_wait =
@@ -27,7 +29,7 @@ impl Scheduler {
             && interactive().all(|sequence| sequence.is_unmarked && can_wait(sequence))
     }
 
-    /// End of the agents' current rest, if any.
+    /// End of the agents' current throttling pause, if any.
     pub(super) fn agent_rest(&self, now: Duration) -> Option<Duration> {
         self.agent_pace.rest(now).filter(|_| self.paces_agents())
     }
@@ -41,11 +43,11 @@ mod tests {
     use crate::{Caching, Decision, NewSequence};
 
     const STEP: Duration = Duration::from_millis(20);
-    /// Time by which every rest lasts too long.
+    /// Simulated timer jitter: every pause lasts this much too long.
     const TIMER_DELAY: Duration = Duration::from_millis(5);
     const AGENT: (Class, bool) = (Class::Interactive, true);
 
-    /// Returns the shares of the time in interactive steps and in all steps, at a pace of 20 %.
+    /// Returns the shares of time spent in interactive steps and in all steps, with agents at a duty cycle of 20 %.
     fn shares(knobs: EngineKnobs, requests: &[(Class, bool)]) -> (f64, f64) {
         let mut scheduler = Scheduler::new(knobs);
         scheduler.add_model("m".parse().unwrap(), 1, 100_000);

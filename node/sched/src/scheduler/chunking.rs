@@ -1,4 +1,4 @@
-//! Measures the speed of each model, and chooses the chunk of a sequence's prompt from it, the knobs and the load.
+//! Measures the speed of each model, and sizes prefill chunks from that speed, the settings and the load.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,12 +13,13 @@ use crate::sequence::Sequence;
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
-/// Time after an editor's request has met another during which chunks stay small for the next one.
+/// Time for which prefill chunks stay small after an editor's request has competed with another, so that the next one
+/// waits little.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
-/// Most tokens in a step of a stage. The next stage idles during the first step, and this one during that stage's last.
+/// Largest prefill chunk of a pipeline stage. Small chunks shorten the pipeline's bubbles at its start and end.
 pub const MAX_STAGE_CHUNK: u32 = 512;
-/// A limit on launches shortens chunks down to this, since products with weights take long too. Below it, only the
-/// queries attend in smaller parts.
+/// A limit on attention kernel launches shrinks chunks down to this size, since the weight products take long too.
+/// Below it, only the attention is split further.
 const MIN_LIMITED_CHUNK: u32 = 256;
 
 impl Scheduler {
@@ -32,7 +33,8 @@ impl Scheduler {
         self.scratch
     }
 
-    /// Bounds the queries that attend at once, in prompts and with drafts.
+    /// Limits the queries in one attention kernel launch, for prefill and for draft verification, so that the GPU
+    /// watchdog does not abort it.
     pub fn set_launch_limits(&mut self, limits: LaunchLimits) {
         self.launch_limits = limits;
     }
@@ -48,56 +50,57 @@ impl Scheduler {
         self.chunks.get(model).map(|chunks| chunks.cost).unwrap_or_default()
     }
 
-    /// Records the time of one layer of a step: later chunks are sized so that a layer fits its slices.
+    /// Records the time of one layer of a step, so that later chunks can be sized to fit a layer in its time slices.
     pub fn note_layer(&mut self, step: &Step, took: Duration) {
         if let Some(chunks) = self.chunks.get_mut(&step.model) {
             chunks.note(&step.rows, took);
         }
     }
 
-    /// Records the time of a step through all layers, in which so many drafts were `accepted`.
+    /// Records the time of a whole step, in which `accepted` draft tokens were accepted.
     pub fn note_speed(&mut self, step: &Step, took: Duration, accepted: usize, now: Duration) {
         if let Some(chunks) = self.chunks.get_mut(&step.model) {
             chunks.meter.note(step, chunks.cost, took, accepted, now);
         }
     }
 
-    /// Speeds of a model as measured since its load, without its staging.
+    /// A model's prefill and decode speeds as measured since its load. The field `staging` is left empty.
     pub fn model_speed(&self, model: &ModelName, now: Duration) -> ModelSpeed {
         let chunks = self.chunks.get(model);
         chunks.map_or_else(ModelSpeed::default, |chunks| chunks.meter.speed(chunks.cost, now))
     }
 
-    /// Expected time to prefill these positions with a model of so many layers.
+    /// Expected time to prefill these positions through all `layers`.
     pub fn prefill_time(&self, model: &ModelName, positions: Range<u32>, layers: usize) -> Duration {
         let chunks = self.chunks.get(model);
         chunks.map_or(Duration::ZERO, |chunks| chunks.prefill_time(positions, layers))
     }
 
-    /// Keeps chunks small for a while if the new sequence meets others, and one of them all is an editor's. An agent's
-    /// side request is over once it has ended.
+    /// Keeps prefill chunks small for a while if several sequences are present and one is an editor's. Overlapping
+    /// agent requests do not count, since they are unlikely to recur at once.
     pub(super) fn note_arrival(&mut self) {
         if self.sequences.len() > 1 && self.sequences.values().any(Sequence::is_editors) {
             self.contended_until = self.now + CONTENTION_MEMORY;
         }
     }
 
-    /// Whether the engine is to queue each slice of a step before it waits for the one before: for a prompt that is alone
-    /// and never rests. A new request then waits for two slices, so each has to be half as long.
+    /// Whether the engine should queue a step's next time slice before waiting for the current one. This applies to a
+    /// lone, unthrottled prompt. A new request then waits for two slices, so each has to be half as long.
     pub fn overlaps_slices(&self, step: &Step) -> bool {
         let can_overlap = self.chunks.get(&step.model).is_some_and(|chunks| chunks.cost.overlaps_slices);
         let is_prompt = step.is_interruptible() && step.tier != Tier::Stage && step.prefill() > 0;
         can_overlap && is_prompt && self.sequences.len() == 1 && !self.rests_after(step)
     }
 
-    /// Whether a pace makes the engine rest after each turn of this step.
+    /// Whether throttling makes the engine pause after each time slice of this step.
     pub fn rests_after(&self, step: &Step) -> bool {
         (step.class == Class::Batch && self.is_throttled()) || self.paces_agents()
     }
 
-    /// Most queries of a step that attend at once, if its layers have to run in pieces.
+    /// Most queries per attention call, if the step's attention has to be split to fit its time or memory.
     pub fn attention_part(&self, step: &Step) -> Option<u32> {
-        // Each prompt of such a step is within its own chunk, however many tokens they have together.
+        // An uninterruptible step needs no split: each of its prompts is within its own chunk size, whatever their
+        // total.
         if !step.is_interruptible() {
             return None;
         }
@@ -115,7 +118,7 @@ impl Scheduler {
         prompts.filter_map(part).min()
     }
 
-    /// Tokens of a sequence's prompt that a step may read if each layer runs in one go.
+    /// A sequence's prefill chunk size if each layer runs without interruption.
     pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
         let most = self.max_chunk(sequence).min(self.within_slices(sequence)).min(self.max_queries(sequence));
         let context = sequence.prefilled().unwrap_or(0);
@@ -123,20 +126,20 @@ impl Scheduler {
         chunks.map_or(most, |chunks| chunks.cost.within_memory(context, most, self.scratch))
     }
 
-    /// The same if its layers may run in pieces: the parts of its attention, and its MLP.
+    /// A sequence's prefill chunk size if a layer may be interrupted between the parts of its attention and its MLP.
     pub(crate) fn chunk_in_pieces(&self, sequence: &Sequence) -> u32 {
         let most = self.max_chunk(sequence).min(self.max_queries(sequence).max(MIN_LIMITED_CHUNK));
         let Some(chunks) = self.chunks.get(&sequence.model) else {
             return most;
         };
-        // The experts of a layer are one piece, which only a waiting user justifies beyond a slice.
+        // A layer's experts cannot be interrupted, so only interactive requests may exceed a time slice for them.
         let for_experts = match chunk_class(sequence) {
             Class::Interactive => chunks.cost.expert_chunk,
             class => chunks.cost.expert_chunk.min(chunks.within_time(class, 0, self.slice())),
         };
         let most = most.min(self.within_slices(sequence).max(for_experts));
         let context = sequence.prefilled().unwrap_or(0);
-        // The attention of a chunk whose image's tokens see each other is one piece.
+        // Bidirectional attention over an image cannot be split, so a chunk with such an image keeps the smaller size.
         let mut blocks = sequence.caching.images.iter().filter(|image| image.unsplit_end == image.end);
         if blocks.any(|image| context < image.end && image.start < context.saturating_add(most)) {
             return self.chunk(sequence);
@@ -144,20 +147,20 @@ impl Scheduler {
         chunks.cost.within_memory_in_parts(context, most, self.scratch)
     }
 
-    /// The bound of the knobs, and of the rings of sliding windows.
+    /// Upper bound of a prefill chunk from the settings, the pipeline stage and the ring buffers of sliding windows.
     fn max_chunk(&self, sequence: &Sequence) -> u32 {
         let of_knobs = self.knobs.class(chunk_class(sequence)).prefill_chunk;
         let of_stage = sequence.stage.as_ref().map_or(u32::MAX, |_| MAX_STAGE_CHUNK);
         of_knobs.min(of_stage).min(self.cache.cost(&sequence.model).step())
     }
 
-    /// The limit on the launches of a sequence's next chunk.
+    /// Most queries per attention kernel launch in a sequence's next chunk.
     fn max_queries(&self, sequence: &Sequence) -> u32 {
         let chunk_end = sequence.prefilled().unwrap_or(0).saturating_add(self.max_chunk(sequence));
         self.launch_limits.max_queries(chunk_end.min(sequence.known())).unwrap_or(u32::MAX)
     }
 
-    /// Next tokens of a sequence's prompt that a layer reads within its slices.
+    /// Number of a sequence's next prompt tokens that one layer can prefill within its time slices.
     fn within_slices(&self, sequence: &Sequence) -> u32 {
         let Some(chunks) = self.chunks.get(&sequence.model) else {
             return u32::MAX;
@@ -176,7 +179,8 @@ impl Scheduler {
     }
 }
 
-/// A user waits for a stage, and the small chunks of background work are slow.
+/// The class whose chunk size a sequence uses. A pipeline stage uses the interactive size, because a user waits for it
+/// and background chunks are small and slow.
 fn chunk_class(sequence: &Sequence) -> Class {
     match sequence.stage {
         Some(_) => Class::Interactive,
@@ -211,8 +215,8 @@ mod tests {
         scheduler.submit(new, now).unwrap();
     }
 
-    /// The chunk of an agent's lone prompt, so long after these requests were there together. A layer of 512 tokens
-    /// fits a slice.
+    /// The chunk size of an agent's lone prompt that arrives `later` after these requests were present together. One
+    /// layer of 512 tokens fits in a time slice.
     fn chunk_after(together: &[(Class, bool)], later: Duration) -> u32 {
         let mut knobs = EngineKnobs::default();
         knobs.interactive.prefill_chunk = 4096;

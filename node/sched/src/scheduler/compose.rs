@@ -1,10 +1,10 @@
-//! The rows of the next step.
+//! Chooses the sequences and tokens of the next step.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::{BASE_BATCH_SLOTS, Class, ModelName};
+use pomona_common::{Class, GUARANTEED_BATCH_SLOTS, ModelName};
 
 use crate::draft_depth::Drafting;
 use crate::kv_pool::SlabId;
@@ -16,7 +16,7 @@ use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
 pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
-    // A pace counts the time from the start of a turn to the next decision.
+    // Duty cycles measure work from one decision to the next, so the previous step or slice ends here.
     scheduler.pace.end(now);
     scheduler.agent_pace.end(now);
     let Some(turn) = turns::next(scheduler, now) else {
@@ -34,7 +34,7 @@ pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
     }
 }
 
-/// Nothing can run now: waits for the first batch window to close, or for the end of a rest.
+/// Decides how long to wait when nothing can run: until the first batching window closes, or a throttling pause ends.
 fn wait(scheduler: &Scheduler, now: Duration) -> Decision {
     let mut wakes = Vec::new();
     for class in Class::ALL {
@@ -54,7 +54,7 @@ fn wait(scheduler: &Scheduler, now: Duration) -> Decision {
     }
 }
 
-/// Gives each prompt of a new step its share of the chunk, and each answer one token.
+/// Builds a step: each prompt gets its share of the prefill chunk, and each decoding sequence one token.
 fn begin(scheduler: &Scheduler, step: NewStep) -> Step {
     let running = in_order_of_admission(scheduler, &step.model);
     let answers = answers(scheduler, &step, &running);
@@ -72,34 +72,36 @@ fn begin(scheduler: &Scheduler, step: NewStep) -> Step {
             None => paused.push(id),
         }
     }
-    // Neighbours in a slab attend together.
+    // Sort by KV location, since adjacent rows of a slab share one attention call.
     rows.sort_by_key(|row| row.kv_slot);
     let NewStep { tier, model, .. } = step;
     Step { class: tier.class(), tier, model, rows, paused, drafting: Drafting::default() }
 }
 
-/// The decoding sequences that take part in a step. Of batch, no more than its base slots ride with more urgent rows.
+/// The decoding sequences that take part in a step. At most `GUARANTEED_BATCH_SLOTS` batch decodes piggyback on a more
+/// urgent step.
 fn answers(
     scheduler: &Scheduler,
     step: &NewStep,
     running: &[(SequenceId, &Sequence)],
 ) -> BTreeSet<SequenceId> {
     let mut answers = BTreeSet::new();
-    let mut riders: BTreeMap<SlabId, Vec<(u32, SequenceId)>> = BTreeMap::new();
+    let mut piggybacked: BTreeMap<SlabId, Vec<(u32, SequenceId)>> = BTreeMap::new();
     for &(id, sequence) in running {
         if sequence.prefilled().is_some() || !step.takes(scheduler, id, sequence) {
             continue;
         }
         match scheduler.kv_slot(id).filter(|_| sequence.class == Class::Batch && step.tier != Tier::Batch) {
-            Some(slot) => riders.entry(slot.slab).or_default().push((slot.row, id)),
+            Some(slot) => piggybacked.entry(slot.slab).or_default().push((slot.row, id)),
             None => answers.extend([id]),
         }
     }
 
-    // Neighbours attend together, and the states of a group are updated in place only as a whole.
-    let mut slabs = Vec::from_iter(riders);
+    // Take adjacent KV rows, which share one attention call. Take a group with recurrent states whole or not at all,
+    // since a partial update would copy its slab.
+    let mut slabs = Vec::from_iter(piggybacked);
     slabs.sort_by_key(|(_, rows)| Reverse(rows.len()));
-    let mut room = BASE_BATCH_SLOTS as usize;
+    let mut room = GUARANTEED_BATCH_SLOTS as usize;
     for (slab, mut rows) in slabs {
         if rows.len() <= room || !matches!(slab, SlabId::Group(_)) {
             rows.sort_unstable();
@@ -111,7 +113,7 @@ fn answers(
     answers
 }
 
-/// The prompts that take part in a step beside so many `answers`, in the order in which they share it.
+/// The prompts that are prefilled in a step beside `answers` decode tokens, in order of priority for the chunk.
 fn prompts(
     scheduler: &Scheduler,
     step: &NewStep,
@@ -127,12 +129,12 @@ fn prompts(
         }
     }
     if step.tier == Tier::LongPrompts {
-        // The least remaining prompt first, but none is overtaken by more tokens than it has left.
+        // Shortest remaining prompt first, with ageing: none is overtaken by more tokens than it has left.
         prefilling
             .sort_by_key(|(_, sequence, done)| (sequence.known() - done).saturating_sub(sequence.passed));
     }
     if step.tier == Tier::Stage {
-        // Each stage has its own layers.
+        // Pipeline stages run different layers, so they cannot share a step.
         prefilling.truncate(1);
     }
     let mut prompts = Vec::new();
@@ -153,25 +155,25 @@ fn prompts(
 #[derive(Debug, Clone, Copy)]
 struct Prompt {
     id: SequenceId,
-    /// Tokens that it could read next.
+    /// Tokens of the prompt that are ready for prefill.
     left: u32,
-    /// What a step may read of it when it is alone.
+    /// The prompt's chunk size if it has the step to itself.
     chunk: u32,
 }
 
 impl Prompt {
-    /// The share of a step that so many of its tokens take: more after a long context.
+    /// The fraction of a step that this many tokens take. It is larger at a long context, where chunks are smaller.
     fn share_of(&self, tokens: u32) -> f64 {
         f64::from(tokens) / f64::from(self.chunk)
     }
 }
 
-/// Shares a step among prompts, given in order. Half of it may go to prompts that it finishes, the shortest first, so
-/// that a short one never waits for the whole of a long one; the rest goes in order.
+/// Divides a step's prefill among prompts, given in order of priority. Up to half goes to prompts that it can finish,
+/// the shortest first, so that a short prompt never waits for all of a long one. The rest is given out in order.
 fn share_chunk(prompts: &[Prompt]) -> BTreeMap<SequenceId, u32> {
     let mut shares = BTreeMap::new();
     let mut used = 0.0;
-    // The first prompt is served first below in any case.
+    // Skip the first prompt, which has priority in the second loop anyway.
     let mut by_length: Vec<&Prompt> = prompts.iter().skip(1).collect();
     by_length.sort_by_key(|prompt| prompt.left);
     for prompt in by_length {
@@ -201,7 +203,7 @@ fn in_order_of_admission<'a>(scheduler: &'a Scheduler, model: &ModelName) -> Vec
 /// The work of feeding `len` tokens of a sequence from position `start`.
 fn row(scheduler: &Scheduler, id: SequenceId, sequence: &Sequence, start: u32, len: u32) -> Option<RowWork> {
     let kv_slot = scheduler.kv_slot(id)?;
-    // The last known token yields the next one, except in a stage.
+    // Feeding the last known token produces the next one, except in a pipeline stage, which computes only some layers.
     let emits = start + len == sequence.known() && sequence.stage.is_none();
     Some(RowWork { id, kv_slot, start, len, emits, drafts: Vec::new() })
 }

@@ -1,4 +1,4 @@
-//! The scheduler's interface to the vision tower: the images that prompts wait for, its turns and its memory.
+//! The scheduler's interface to the vision tower: the images that prompts wait for, its time slices and its memory.
 
 #[cfg(test)]
 mod tests;
@@ -12,19 +12,20 @@ use crate::image_span::end_before;
 use crate::kv_cache::Usage;
 use crate::sequence::{RESERVE_AHEAD_TOKENS, SequenceId};
 
-/// The images of a running sequence whose KV its row lacks.
+/// The images of a running sequence that are not prefilled yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingImages {
     pub id: SequenceId,
     pub class: Class,
-    /// Tokens in its row.
+    /// Number of tokens that are already prefilled.
     pub prefilled: u32,
-    /// Indexes into the images of its prompt.
+    /// Indexes into the prompt's images.
     pub images: Range<usize>,
 }
 
 impl Scheduler {
-    /// The sequences that have images to prefill, in classes that are not paused. One that is being restored may need none of them.
+    /// The sequences with images left to prefill, in classes that are not paused. Sequences whose KV is being restored
+    /// are left out, since they may need none of their images.
     pub fn pending_images(&self) -> Vec<PendingImages> {
         let mut pending = Vec::new();
         for (id, sequence) in self.running().filter(|(_, one)| !one.is_restoring) {
@@ -40,45 +41,48 @@ impl Scheduler {
         pending
     }
 
-    /// Lets a sequence prefill up to the image with this index, the first whose features are missing.
+    /// Lets a sequence prefill up to the image `first_missing`, the first that is not encoded yet.
     pub fn set_ready_images(&mut self, id: SequenceId, first_missing: usize) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
             sequence.ready_images = first_missing;
         }
     }
 
-    /// Names the sequence for which the tower can work now. It gets [turns](super::Decision::Encode) of its class.
+    /// Sets the sequence whose image the vision tower can encode now. The tower gets [time
+    /// slices](super::Decision::Encode) in that sequence's class.
     pub fn set_encoding(&mut self, id: Option<SequenceId>) {
         self.encoding = id;
     }
 
-    /// The last position up to `position` from which a sequence can be continued.
+    /// The last position up to `position` from which a sequence can resume without splitting an image.
     pub fn resumable(&self, id: SequenceId, position: u32) -> u32 {
         let sequence = self.sequences.get(&id);
         sequence.map_or(position, |one| end_before(&one.caching.images, position))
     }
 
-    /// Bytes of the KV budget that are lent to the tower, the current image's state and the features.
+    /// Bytes of the KV budget that are reserved for the vision tower, the current image's activations and the encoded
+    /// features.
     pub fn reserve(&self) -> u64 {
         self.cache.reserve()
     }
 
-    /// Changes the reserve, and evicts cached rows for it. Usable contexts stay.
+    /// Sets the bytes reserved for the vision tower, evicting cached KV if needed. Usable context lengths do not
+    /// change.
     pub fn set_reserve(&mut self, bytes: u64) {
         self.cache.set_reserve(bytes, self.now);
     }
 
-    /// Whether a reserve of this size fits beside the running rows.
+    /// Whether this many bytes can be reserved for the vision tower beside the KV of running sequences.
     pub fn can_reserve(&self, bytes: u64) -> bool {
         let usage: Usage = admission::running_sizes(self, |_, _| true).collect();
         self.cache.holds_beside(usage, bytes)
     }
 
-    /// Returns a sequence to the queue until its row fits beside a reserve of this size. Sequences that waited in their
-    /// rows could wait for each other.
+    /// Requeues a sequence until its KV fits together with `bytes` for the vision tower. Sequences that kept their KV
+    /// while waiting could deadlock.
     ///
     /// # Errors
-    /// The two never fit together. The sequence has ended.
+    /// The KV and the tower's memory can never fit together. The sequence has then ended.
     pub fn wait_for_reserve(&mut self, id: SequenceId, bytes: u64) -> Result<(), Refusal> {
         let Some(sequence) = self.sequences.get_mut(&id) else {
             return Ok(());
@@ -92,12 +96,12 @@ impl Scheduler {
         }
         self.end(id);
         let longest = self.cache.longest_beside(&model, bytes);
-        // The refusal names a context that fits with an answer, so that an agent can compact its history to it.
+        // Report a context length that leaves room for output, so that an agent can compact its history to it.
         let context = longest.saturating_sub(RESERVE_AHEAD_TOKENS).min(tokens);
         Err(Refusal::ContextExceeded { tokens, context })
     }
 
-    /// The class of the sequence that would be admitted next without the reserve, and is not with it.
+    /// The class of the next sequence to admit, if only the vision tower's reserved memory keeps it waiting.
     pub fn class_waiting_for_reserve(&self) -> Option<Class> {
         if self.reserve() == 0 {
             return None;

@@ -1,4 +1,4 @@
-//! The scheduler's interface to its KV cache: what fits, what is cached, and the changes that the engine carries out.
+//! The scheduler's interface to its KV cache: what fits, what is cached, and the operations that the engine executes.
 
 use pomona_common::ModelName;
 
@@ -8,7 +8,7 @@ use crate::kv_pool::{KvOp, KvSlot};
 use crate::sequence::SequenceId;
 
 impl Scheduler {
-    /// Tokens of prompt and answer that one sequence of a model can hold.
+    /// Most tokens of prompt and output that one sequence of a model can hold.
     pub fn usable_context(&self, model: &ModelName) -> Option<u32> {
         let held = self.cache.longest(model);
         self.contexts.get(model).map(|trained| held.min(*trained))
@@ -20,20 +20,21 @@ impl Scheduler {
         self.contexts.get(model).map(|trained| held.min(*trained))
     }
 
-    /// Number of a prompt's first tokens that are in the prefix cache.
+    /// Length of the prompt's longest prefix in the prefix cache.
     pub fn cached_prefix(&self, model: &ModelName, tokens: &[u32], caching: &Caching) -> u32 {
         self.cache.cached_prefix(caching.prompt(model, tokens))
     }
 
-    /// While the system is short of memory, only interactive sequences are admitted, and most cached rows are freed.
+    /// Sets whether the system is short of memory. While it is, only interactive sequences are admitted, and most
+    /// cached KV is freed.
     pub fn set_memory_pressure(&mut self, is_short: bool) {
         self.is_short = is_short;
         self.update_pressure();
     }
 
-    /// Whether the system needs memory back.
+    /// Whether the engine should free memory for the system.
     pub fn is_under_pressure(&self) -> bool {
-        // Batch loses all its slots when its memory is needed.
+        // Load shedding sets batch's slots to zero when it needs their memory.
         self.is_short || self.knobs.batch.max_slots == 0
     }
 
@@ -54,7 +55,7 @@ impl Scheduler {
         oversized
     }
 
-    /// Forgets all KV of a model. Its running sequences return to the queue before all others, and lose no token.
+    /// Drops all KV of a model. Its running sequences return to the front of the queue, and lose no token.
     pub fn drop_kv(&mut self, model: &ModelName) {
         let of_model = self.running().filter(|(_, sequence)| sequence.model == *model);
         for id in of_model.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -66,17 +67,17 @@ impl Scheduler {
         self.saves.remove_model(model);
     }
 
-    /// Whether [`Scheduler::kv_ops`] has any changes.
+    /// Whether [`Scheduler::kv_ops`] would return any operations.
     pub fn has_kv_ops(&self) -> bool {
         self.cache.has_ops()
     }
 
-    /// The changes of KV memory since the last call, to be carried out before the next step.
+    /// Takes the KV memory operations since the last call. The engine must execute them before the next step.
     pub fn kv_ops(&mut self) -> Vec<(ModelName, KvOp)> {
         self.cache.drain_ops()
     }
 
-    /// The KV row of a running sequence.
+    /// The location of a running sequence's KV.
     pub fn kv_slot(&self, id: SequenceId) -> Option<KvSlot> {
         Some(self.cache.slot(self.sequences.get(&id)?.row?))
     }
@@ -86,7 +87,7 @@ impl Scheduler {
         self.cache.allocated()
     }
 
-    /// Bytes of the rows of running sequences; the rest of what is allocated can be evicted.
+    /// Bytes of the KV of running sequences. All other allocated KV can be evicted.
     pub fn kv_running(&self) -> u64 {
         self.cache.running_bytes()
     }

@@ -1,4 +1,4 @@
-//! Has the text that batch requests share prefilled once, although they arrive together.
+//! Ensures that a prefix shared by batch requests is prefilled only once, even if they arrive together.
 
 use pomona_common::Class;
 
@@ -6,25 +6,25 @@ use super::Scheduler;
 use crate::kv_cache::{MIN_BRANCH_TOKENS, common_prefix};
 use crate::sequence::{RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
-/// Waiting prompts that a new batch sequence is compared with.
+/// Number of waiting prompts that a new batch sequence is compared with.
 const COMPARED_PROMPTS: usize = 16;
 
-/// Whether a running batch sequence is about to prefill a prefix of this one.
+/// Whether a new sequence should wait, because a running batch sequence is about to prefill a prefix of it.
 pub(super) fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
     let sequence = &scheduler.sequences[&id];
     let is_new = sequence.admitted == 0 && sequence.queue_key != RESUMED_QUEUE_KEY;
     is_new && scheduler.running().any(|(_, other)| prefills_prefix_of(other, sequence))
 }
 
-/// Numbers of leading tokens that a batch sequence shares with the next waiting ones. The first line of a job learns from
-/// them where the others need a checkpoint.
+/// Lengths of the prefixes that a batch sequence shares with the next waiting ones. They tell a job's first request
+/// where the others will need a checkpoint.
 pub(super) fn shared_with_waiting(scheduler: &Scheduler, id: SequenceId) -> Vec<u32> {
     let sequence = &scheduler.sequences[&id];
     let others = scheduler.waiting[Class::Batch].iter().filter(|(_, other)| *other != id);
     let peers =
         others.map(|(_, other)| &scheduler.sequences[other]).filter(|other| may_reuse(other, sequence));
 
-    // The last token of a prompt is always computed.
+    // A prompt's last token is never reused, since it must be computed to get logits.
     let shared = |other: &Sequence| common_prefix(&sequence.tokens, &other.tokens[..other.tokens.len() - 1]);
     peers.take(COMPARED_PROMPTS).map(shared).map(|common| common.min(sequence.known() - 1)).collect()
 }
@@ -34,7 +34,7 @@ fn prefills_prefix_of(running: &Sequence, waiting: &Sequence) -> bool {
     let Some(done) = running.prefilled() else {
         return false;
     };
-    // A nearer checkpoint is awaited too: recurrent states can be copied only there.
+    // Compare only up to the running sequence's next checkpoint, since recurrent states can be copied only there.
     let end = done + running.readable(done).min(MIN_BRANCH_TOKENS);
     let prefix = running.tokens.get(..end.max(MIN_BRANCH_TOKENS) as usize);
     may_reuse(waiting, running) && prefix.is_some_and(|prefix| waiting.tokens.starts_with(prefix))

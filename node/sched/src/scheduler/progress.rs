@@ -8,18 +8,19 @@ use pomona_common::protocol::prefill::PrefillProgress;
 use super::Scheduler;
 use crate::sequence::{Phase, SequenceId};
 
-/// What the engine knows of a prefill beyond the scheduler's counts.
+/// The engine's data on a prefill in progress, which the scheduler does not track.
 #[derive(Debug, Clone, Copy)]
 pub struct PrefillSoFar {
-    /// Tokens that the caches had.
+    /// Number of prompt tokens that came from a cache.
     pub cached: u32,
     pub elapsed: Duration,
-    /// Share of the layers that its interrupted step has passed. A step of a large model takes many seconds.
+    /// Share of the layers that the prefill's interrupted step has completed. This smooths progress, since one step of
+    /// a large model takes many seconds.
     pub share_of_step: f64,
 }
 
 impl Scheduler {
-    /// The event that describes a sequence's prefill; `None` while it waits for a slot or for its KV.
+    /// The progress event for a sequence's prefill; `None` while the sequence waits for a slot or for restored KV.
     pub fn prefill_event(
         &self,
         id: SequenceId,
@@ -39,7 +40,8 @@ impl Scheduler {
             Phase::Decode => end,
         };
 
-        // Its own pace includes rests and other requests, and is known before any speed is measured.
+        // Extrapolate from this prefill's elapsed time. That includes throttling and other requests, and needs no
+        // earlier speed measurement.
         let work = |from: u32, to: u32| f64::from(to - from) * chunks.cost.relative(from.midpoint(to));
         let left_s = so_far.elapsed.as_secs_f64() * work(position, end) / work(start, position);
         let best_s = chunks.meter.best_prefill_s(now).map(|seconds| seconds * work(start, end));
@@ -59,7 +61,7 @@ mod tests {
 
     const TOKENS: u32 = 8000;
 
-    /// A machine that prefills in steps of 2,000 tokens, which take twice as long behind a context of 8,000.
+    /// A simulated machine that prefills in steps of 2,000 tokens, which take twice as long at a context of 8,000.
     struct Machine {
         scheduler: Scheduler,
         now: Duration,
@@ -101,7 +103,7 @@ mod tests {
             step
         }
 
-        /// Prefills a prompt, and returns its progress and best time after each step.
+        /// Prefills a prompt. Returns the progress, and the estimated best-case duration, after each step.
         fn prefill(&mut self, id: SequenceId, ms_per_token: f64) -> Vec<(PrefillProgress, Option<u32>)> {
             self.submit(id);
             let (began, mut seen) = (self.now, Vec::new());

@@ -1,7 +1,7 @@
-//! Shares the slots and the queue of a class among callers.
+//! Shares the slots and the queue of a class fairly among callers.
 //!
-//! Sharing only chooses among sequences that could enter now. So it preempts nothing, and leaves no slot free that the
-//! order of arrival would fill.
+//! Sharing only chooses among sequences that could be admitted now. So it preempts nothing, and leaves no slot free
+//! that first-come, first-served admission would fill.
 
 #[cfg(test)]
 mod tests;
@@ -14,8 +14,8 @@ use pomona_common::policy::callers::{count_by_caller, displaced_entry};
 use super::Scheduler;
 use crate::sequence::{NewSequence, RESUMED_QUEUE_KEY, SequenceId};
 
-/// The sequences that get the slot of `first` if they can enter, best first: the next one of each caller that has fewer
-/// running sequences. `behind` is the rest of its queue.
+/// The sequences that take precedence over `first`, best first: the next one of each caller with fewer running
+/// sequences. `behind` is the rest of the queue.
 pub(super) fn rivals(scheduler: &Scheduler, first: SequenceId, behind: &[SequenceId]) -> Vec<SequenceId> {
     let first = &scheduler.sequences[&first];
     if first.queue_key == RESUMED_QUEUE_KEY || first.has_yielded_memory {
@@ -41,7 +41,7 @@ pub(super) fn rivals(scheduler: &Scheduler, first: SequenceId, behind: &[Sequenc
     rivals
 }
 
-/// The sequence that leaves a full queue to make room for a new one.
+/// The sequence that is pushed out of a full queue to make room for a new one, if fair sharing allows that.
 pub(super) fn displaced_by(scheduler: &Scheduler, new: &NewSequence) -> Option<SequenceId> {
     let queue = scheduler.waiting[new.class].iter().map(|(_, id)| (*id, &scheduler.sequences[id]));
     let waiting: Vec<_> = queue

@@ -1,4 +1,4 @@
-//! Adds drafts to decode steps, and records those that the engine accepted.
+//! Adds speculative draft tokens to decode steps, and records those that the engine accepted.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::sequence::{Phase, SequenceId};
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
-/// Running sequences beyond which nothing is drafted: their steps use the device well as they are.
+/// Most running sequences at which speculation is used. Larger batches already use the device well.
 const MAX_DRAFTING_SEQUENCES: usize = 4;
-/// Depth while others may wait for the step: other sequences, or an editor's next request.
+/// Most draft tokens while other sequences, or an editor's next request, may be waiting for the step.
 const SHARED_DEPTH: u32 = 3;
 
 impl Scheduler {
-    /// Switches drafts on or off; they are off at first.
+    /// Switches speculative decoding on or off. It is off by default.
     pub fn set_speculation(&mut self, is_on: bool) {
         self.speculates = is_on;
     }
@@ -26,12 +26,12 @@ impl Scheduler {
         self.speculates
     }
 
-    /// Lets the steps of a model have drafts.
+    /// Enables speculation for a model, and sets how its draft length is chosen.
     pub fn set_draft_depth(&mut self, model: &ModelName, depth: DraftDepth) {
         self.depths.insert(model.clone(), DepthChooser::new(depth));
     }
 
-    /// Measures the steps of a model anew, after its fast paths have changed.
+    /// Discards a model's speculation timings, after its choice of kernels has changed.
     pub fn relearn_drafts(&mut self, model: &ModelName) {
         if let Some(chooser) = self.depths.get_mut(model) {
             chooser.relearn();
@@ -45,9 +45,9 @@ impl Scheduler {
         }
     }
 
-    /// Adds the lookup's drafts to a new step where they pay. Where the drafter pays more, returns the depth for each
-    /// row instead: the engine adds at most so many drafts, and their times to [`Step::drafting`].
-    /// [`Scheduler::accept_drafts`] has to precede the step's completion.
+    /// Adds n-gram drafts to a new step where they pay off. If the MTP head or draft model pays off more, returns a
+    /// draft length for each sequence instead: the engine then adds at most that many drafts, and writes their times to
+    /// [`Step::drafting`]. [`Scheduler::accept_drafts`] must be called before the step completes.
     pub fn add_drafts(&mut self, step: &mut Step) -> Vec<u32> {
         if !self.may_draft(step) {
             return Vec::new();
@@ -65,7 +65,7 @@ impl Scheduler {
         if let Some(chooser) = self.depths.get_mut(&step.model) {
             step.drafting.source = std::mem::replace(&mut chooser.expected, plan.map(|plan| plan.source));
         }
-        // A step that was queued ahead is computed already.
+        // A step that the engine queued ahead (pipelined) is already computed, so it is too late for drafts.
         let Some(Plan { source, depth, .. }) = plan.filter(|_| !is_ahead) else {
             return Vec::new();
         };
@@ -73,7 +73,8 @@ impl Scheduler {
         let depth_of = |row: &RowWork| depth.min(self.room_for_drafts(row));
         let is_long = |row: &RowWork| depth_of(row) > self.short_depth(&step.model);
         if step.rows.iter().any(is_long) {
-            // At a long context it takes several plain steps. Its sequence is alone, so no step is parked there.
+            // Verifying a long draft can take as long as several decode steps, so move it to an interruptible tier. Its
+            // sequence runs alone, so that tier has no interrupted step.
             step.tier = step.tier.max(Tier::Unmarked);
         }
         if source == Source::Drafter {
@@ -90,12 +91,13 @@ impl Scheduler {
         Vec::new()
     }
 
-    /// Whether drafts pay for the rows of this step, so that the next one should not be queued ahead without them.
+    /// Whether speculation pays off for this step's sequences, so that the engine should not queue their next step
+    /// ahead without drafts.
     pub fn expects_drafts(&self, step: &Step) -> bool {
         self.may_draft(step) && self.plan_drafts(step).is_some()
     }
 
-    /// Records the time of a whole step, drafting included, before [`Scheduler::accept_drafts`].
+    /// Records the time of a whole step, drafting included. Must be called before [`Scheduler::accept_drafts`].
     pub fn note_step_time(&mut self, step: &Step, took: Duration, accepted: impl Fn(SequenceId) -> usize) {
         if self.may_draft(step)
             && let Some(chooser) = self.depths.get_mut(&step.model)
@@ -112,14 +114,14 @@ impl Scheduler {
         }
     }
 
-    /// Makes the first `accepted` drafts of each row known tokens that the step has fed, and drops the others.
+    /// Appends the first `accepted` draft tokens to each sequence, and drops the rest.
     pub fn accept_drafts(&mut self, step: &mut Step, accepted: impl Fn(SequenceId) -> usize) {
         for work in step.rows.iter_mut().filter(|work| !work.drafts.is_empty()) {
             let Some(sequence) = self.sequences.get_mut(&work.id) else {
                 continue;
             };
             if let Some(row) = sequence.row {
-                // Rejected drafts have replaced tokens in the rings too.
+                // Rejected drafts have also overwritten entries in the ring buffers of sliding windows.
                 self.cache.abandon_step(row, work.fed());
             }
             let count = accepted(work.id);
@@ -131,7 +133,7 @@ impl Scheduler {
     }
 
     fn may_draft(&self, step: &Step) -> bool {
-        // Canaries measure the speed of plain steps.
+        // Health checks and other one-off requests get no drafts, since they measure the speed without speculation.
         let decodes = |row: &RowWork| {
             let sequence = self.sequences.get(&row.id);
             sequence.is_some_and(|sequence| sequence.phase == Phase::Decode && !sequence.caching.is_one_off())
@@ -139,7 +141,8 @@ impl Scheduler {
         self.speculates && step.rows.iter().all(decodes) && self.running().count() <= MAX_DRAFTING_SEQUENCES
     }
 
-    /// Drafts that fit the answer's limit, which the step's own token needs too, and the KV row.
+    /// Most draft tokens that fit the sequence's token limit, its KV row and the attention launch limit. The step's own
+    /// token counts too.
     fn room_for_drafts(&self, row: &RowWork) -> u32 {
         let in_row = row.kv_slot.capacity.saturating_sub(row.start + row.len);
         let max_queries = self.launch_limits.max_queries(row.start + row.len);
@@ -156,7 +159,7 @@ impl Scheduler {
         chooser.map_or(0, |chooser| chooser.depth.cost().short_depth)
     }
 
-    /// Greatest depth that fits the scratch memory, and does not make others wait for long.
+    /// The longest draft that fits the scratch memory, and does not make other requests wait long.
     fn max_depth(&self, step: &Step, source: Source) -> u32 {
         let is_unsliced = source == Source::Drafter || !step.is_interruptible();
         if (is_unsliced && self.now < self.editor_active_until) || self.sequences.len() > 1 {
@@ -170,7 +173,7 @@ impl Scheduler {
         cost.within_memory(chunks.cost, state, step.context(), self.scratch)
     }
 
-    /// The source and depth with the most expected tokens a second; `None` for a plain step.
+    /// The draft source and length with the highest expected throughput; `None` if speculation does not pay off.
     fn plan_drafts(&self, step: &Step) -> Option<Plan> {
         let chooser = self.depths.get(&step.model)?;
         let has_drafter = chooser.has_drafter && self.running().count() <= MAX_DRAFTER_SEQUENCES;

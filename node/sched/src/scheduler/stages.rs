@@ -1,5 +1,5 @@
-//! The scheduler's interface to stages: sequences that compute a range of layers for a prompt that several engines
-//! prefill together.
+//! The scheduler's interface to pipeline stages: sequences that compute a range of layers for a prompt that several
+//! engines prefill together.
 
 #[cfg(test)]
 mod tests;
@@ -13,8 +13,8 @@ use crate::row_cost::RowCost;
 use crate::sequence::{NewSequence, SequenceId, Stage};
 
 impl Scheduler {
-    /// Queues a stage as background work, with the KV cost of its layers. Its row only counts against the budget: the
-    /// engine allocates it without a [`KvOp`](crate::KvOp), and no prompt reuses it.
+    /// Queues a pipeline stage as background work, with the KV cost of its layers. Its KV only counts against the
+    /// budget: the engine allocates it without a [`KvOp`](crate::KvOp), and no prompt reuses it.
     ///
     /// # Errors
     /// As [`Scheduler::submit`].
@@ -27,14 +27,14 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Lets the steps of a stage go up to this position, which is 0 at first. A step that has begun is not affected.
+    /// Lets a pipeline stage prefill up to this position, which is 0 at first. A step that has begun is not affected.
     pub fn limit_stage(&mut self, id: SequenceId, tokens: u32) {
         if let Some(stage) = self.sequences.get_mut(&id).and_then(|one| one.stage.as_mut()) {
             stage.limit = tokens;
         }
     }
 
-    /// Tokens of a stage's completed steps; `None` while it has no row.
+    /// Number of tokens that a pipeline stage has prefilled; `None` until it is admitted.
     pub fn stage_progress(&self, id: SequenceId) -> Option<u32> {
         self.sequences.get(&id)?.prefilled()
     }

@@ -1,12 +1,12 @@
 //! Selects the tier of the next step, then its model.
 //!
-//! The most urgent tier with work runs. Each less urgent one earns its share of every such step and takes a turn once
-//! it has earned a whole one; a turn is a step, or one slice of a step that was interrupted. A tier that only decodes,
-//! on the model that runs, needs no step of its own: its rows ride along, except with a stage. Within a tier, slices
-//! of the vision tower alternate with steps.
+//! A *turn* is a step, or one time slice of an interrupted step. The most urgent tier with work (`top`) runs. With each
+//! of its steps, every less urgent tier earns *credit*, and takes a turn once it has earned a whole one. A tier that
+//! only decodes, on the model that runs, needs no step of its own: its decodes piggyback on the more urgent step,
+//! unless that is a pipeline stage's. Within a tier, slices of the vision tower alternate with steps.
 //!
-//! Several long prompts are a burst. Without an editor they earn more turns, so that their answers begin soon after each
-//! other and share their steps.
+//! Several long prompts at once are a *burst*. Without an editor they get extra turns, so that they begin to decode
+//! soon after each other and can be batched.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,39 +17,40 @@ use crate::scheduler::Scheduler;
 use crate::sequence::{Phase, Sequence, SequenceId};
 use crate::tier::Tier;
 
-/// Number of times in a row that steps for first tokens may overtake a tier or model that is due.
+/// Most consecutive times that a prefill for a first token may overtake a tier or model whose turn is due.
 const FIRST_TOKENS_IN_A_ROW: u32 = 4;
-/// Credit that a turn costs, in percent.
+/// Credit that a tier spends on one turn (a step or time slice). Credit is counted in percent of a turn.
 const TURN_COST: u32 = 100;
-/// Credit that long interactive prompts earn by each step of short ones and of answers: two slices, so that beside one
-/// stream on a CPU both have about half of the time.
+/// Credit that long interactive prompts earn with each step of short prompts and decodes: two time slices. Beside one
+/// decoding stream on a CPU, both then get about half of the time.
 const LONG_PROMPTS_SHARE: u32 = 2 * TURN_COST;
-/// Time from the start of a step of answers after which a burst's prompts get no further turn before the next. It leaves
-/// a quarter of a second for the last slice and for other classes.
+/// Longest time from the start of a decode step in which a burst of long prompts gets extra time slices. It leaves a
+/// quarter of a second for the last slice and other classes, so that tokens are at most a second apart.
 const MAX_BURST_GAP: Duration = Duration::from_millis(750);
-/// Slices of the vision tower that earn others as much as one step of a long prompt. Such a step takes half a slice to a
-/// whole one for each layer, and models have 32 layers or more.
+/// Time slices of the vision tower that count as one step of a long prompt when other tiers earn credit. Such a step
+/// takes half a slice to a whole one for each layer, and models have 32 layers or more.
 const TOWER_SLICES_PER_STEP: u32 = 16;
 
-/// State kept between steps.
+/// The state of time sharing among tiers and models, kept between steps.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Turns {
-    /// Credit of each tier, in percent of a turn.
+    /// The run time that each tier has earned, in percent of a turn.
     credit: [u32; Tier::COUNT],
-    /// Steps in a row for first tokens that overtook a tier, or a model, that was due.
+    /// Consecutive times that a prefill for a first token has overtaken a due tier. The next field counts the same for
+    /// models.
     passed_tier: u32,
     passed_model: u32,
-    /// The step in which each model last ran for a tier.
+    /// The step number at which each model last ran in each tier, for round-robin order.
     last_run: BTreeMap<(Tier, ModelName), u64>,
     steps: u64,
-    /// Whether the vision tower had the last turn of its tier.
+    /// Whether the vision tower had the last turn of its tier, so that a step comes next.
     has_encoded: bool,
-    /// Interactive slices of the tower that have earned others nothing yet.
+    /// Interactive time slices of the vision tower since other tiers last earned credit for them.
     tower_slices: u32,
     burst: BurstTurns,
 }
 
-/// Turns of long prompts beyond their usual share, between two steps of answers.
+/// The extra time slices that a burst of long prompts gets between two decode steps.
 #[derive(Debug, Clone, Default)]
 struct BurstTurns {
     left: u32,
@@ -58,7 +59,8 @@ struct BurstTurns {
 }
 
 impl BurstTurns {
-    /// The turns earned by a step of answers that begins `now`. With the usual two, `n` prompts get `2n²` slices.
+    /// The extra time slices earned by a decode step that begins `now`. With the usual two, `n` prompts get `2n²`
+    /// slices.
     fn earned(prompts: u32, answering_models: u32, now: Duration) -> Self {
         let left = 2 * (prompts * prompts).saturating_sub(1);
         Self { left, until: now + MAX_BURST_GAP / answering_models.max(1), are_used: false }
@@ -74,9 +76,9 @@ impl BurstTurns {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Turn {
-    /// The interrupted step of this tier goes on.
+    /// The interrupted step of this tier resumes.
     Resume(Tier),
-    /// A slice of the vision tower for this sequence.
+    /// A time slice of the vision tower for this sequence.
     Encode(Tier, SequenceId),
     Begin(NewStep),
 }
@@ -90,38 +92,38 @@ impl Turn {
     }
 }
 
-/// A step whose rows are not chosen yet.
+/// A step whose tier and model are chosen, but not yet its sequences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NewStep {
     pub(crate) tier: Tier,
     pub(crate) model: ModelName,
-    /// The less urgent tiers whose decoding rows take part.
-    rides: [bool; Tier::COUNT],
-    /// Whether prompts wait for the next step, because answers have waited long for this one.
+    /// The less urgent tiers whose decodes piggyback on this step.
+    piggybacks: [bool; Tier::COUNT],
+    /// Whether this step is decode-only, because a burst of long prompts has already delayed the decodes.
     is_for_answers: bool,
 }
 
 impl NewStep {
-    /// Whether a sequence of its model takes part.
+    /// Whether a sequence of the step's model takes part in the step.
     pub(crate) fn takes(&self, scheduler: &Scheduler, id: SequenceId, sequence: &Sequence) -> bool {
         let tier = scheduler.tier(sequence);
         let is_due = match sequence.phase {
             Phase::Waiting => false,
-            Phase::Decode => tier == self.tier || self.rides[tier.index()],
+            Phase::Decode => tier == self.tier || self.piggybacks[tier.index()],
             Phase::Prefill { .. } => tier == self.tier && !self.is_for_answers && !sequence.is_stalled(),
         };
         is_due && !scheduler.is_parked(id)
     }
 }
 
-/// Work of one tier that no interrupted step holds.
+/// The runnable work of one tier. `models` leaves out the sequences of an interrupted step.
 #[derive(Debug, Clone, Default)]
-struct Claim {
+struct TierWork {
     models: Vec<ModelWork>,
-    /// Whether all of it is decoding.
+    /// Whether the tier has nothing but decodes, so that it can piggyback on another tier's step.
     decodes_only: bool,
     parked: bool,
-    /// The sequence for which the vision tower has work.
+    /// The sequence whose image the vision tower is encoding.
     encoding: Option<SequenceId>,
 }
 
@@ -129,12 +131,12 @@ struct Claim {
 #[derive(Debug, Clone)]
 struct ModelWork {
     model: ModelName,
-    /// Whether one of its sequences still waits for its first token.
+    /// Whether one of the model's sequences is still prefilling.
     owes_first_token: bool,
     has_answers: bool,
 }
 
-impl Claim {
+impl TierWork {
     fn of(scheduler: &Scheduler, tier: Tier, now: Duration) -> Self {
         let rests = tier == Tier::Batch && scheduler.pace.rest(now).is_some();
         if rests || scheduler.knobs.class(tier.class()).is_paused() {
@@ -145,27 +147,27 @@ impl Claim {
             let sequence = scheduler.sequences.get(id);
             sequence.is_some_and(|one| one.is_running() && Tier::of_tower(one.class) == tier)
         });
-        let mut claim =
+        let mut tier_work =
             Self { models: Vec::new(), decodes_only: !parked && encoding.is_none(), parked, encoding };
         for (id, sequence) in scheduler.running() {
             if scheduler.tier(sequence) != tier || sequence.is_stalled() || scheduler.is_parked(*id) {
                 continue;
             }
             let prefills = matches!(sequence.phase, Phase::Prefill { .. });
-            claim.decodes_only &= !prefills;
-            match claim.models.iter_mut().find(|work| work.model == sequence.model) {
+            tier_work.decodes_only &= !prefills;
+            match tier_work.models.iter_mut().find(|work| work.model == sequence.model) {
                 Some(work) => {
                     work.owes_first_token |= prefills;
                     work.has_answers |= !prefills;
                 }
-                None => claim.models.push(ModelWork {
+                None => tier_work.models.push(ModelWork {
                     model: sequence.model.clone(),
                     owes_first_token: prefills,
                     has_answers: !prefills,
                 }),
             }
         }
-        claim
+        tier_work
     }
 
     fn exists(&self) -> bool {
@@ -190,10 +192,10 @@ impl Claim {
 }
 
 /// The work of all tiers.
-struct Claims([Claim; Tier::COUNT]);
+struct WorkByTier([TierWork; Tier::COUNT]);
 
-impl Claims {
-    fn of(&self, tier: Tier) -> &Claim {
+impl WorkByTier {
+    fn of(&self, tier: Tier) -> &TierWork {
         &self.0[tier.index()]
     }
 
@@ -202,13 +204,13 @@ impl Claims {
         Tier::ALL.into_iter().filter(|tier| self.of(*tier).exists())
     }
 
-    /// Those that are less urgent than this one.
+    /// The tiers with work that are less urgent than `tier`.
     fn below(&self, tier: Tier) -> impl Iterator<Item = Tier> {
         self.tiers().filter(move |other| *other > tier)
     }
 }
 
-/// Credit that a tier earns by a step of a more urgent one, in percent of a turn.
+/// Credit that a tier earns with each step of a more urgent tier, in percent of a turn.
 fn share(knobs: &EngineKnobs, tier: Tier) -> u32 {
     match tier {
         Tier::Unmarked => TURN_COST,
@@ -217,16 +219,16 @@ fn share(knobs: &EngineKnobs, tier: Tier) -> u32 {
     }
 }
 
-/// Decides and records the turn; `None` when nothing runs.
+/// Decides which tier and model run next, and updates the credits; `None` when nothing can run.
 pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
-    let claims = Claims(Tier::ALL.map(|tier| Claim::of(scheduler, tier, now)));
-    let top = claims.tiers().next()?;
-    // An interactive request without its first token may overtake the tiers and models that are due.
-    let first_token = top.class() == Class::Interactive && claims.of(top).owes_first_token();
+    let by_tier = WorkByTier(Tier::ALL.map(|tier| TierWork::of(scheduler, tier, now)));
+    let top = by_tier.tiers().next()?;
+    // An interactive request that waits for its first token may overtake tiers and models whose turn is due.
+    let first_token = top.class() == Class::Interactive && by_tier.of(top).owes_first_token();
     let rests = top.class() == Class::Interactive && scheduler.agent_rest(now).is_some();
-    let burst_prompts = if rests { 0 } else { burst_prompts(scheduler, &claims, top) };
+    let burst_prompts = if rests { 0 } else { burst_prompts(scheduler, &by_tier, top) };
     let turns = &mut scheduler.turns;
-    turns.drop_unused_credit(&claims, top);
+    turns.drop_unused_credit(&by_tier, top);
     if burst_prompts == 0 {
         turns.burst.left = 0;
     }
@@ -238,30 +240,30 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     } else {
         turns.tier(top, first_token)
     };
-    let claim = claims.of(tier);
-    let encoding = turns.encoding(claim);
+    let tier_work = by_tier.of(tier);
+    let encoding = turns.encoding(tier_work);
     let mut have_answers_waited = false;
-    if tier == top && turns.counts_for_others(top, claim, encoding.is_some()) {
-        turns.earn_credit(&claims, top, &scheduler.knobs);
-        let earned = BurstTurns::earned(burst_prompts, claim.models.len() as u32, now);
+    if tier == top && turns.counts_for_others(top, tier_work, encoding.is_some()) {
+        turns.earn_credit(&by_tier, top, &scheduler.knobs);
+        let earned = BurstTurns::earned(burst_prompts, tier_work.models.len() as u32, now);
         have_answers_waited = std::mem::replace(&mut turns.burst, earned).are_used && burst_prompts > 0;
     }
 
     if let Some(id) = encoding {
         return Some(Turn::Encode(tier, id));
     }
-    if claim.parked {
+    if tier_work.parked {
         return Some(Turn::Resume(tier));
     }
-    let model = turns.model(tier, claim, first_token && tier == top)?;
-    let rides = turns.take_rides(&claims, tier, &model);
-    let is_for_answers = have_answers_waited && claim.has_answers_on(&model);
-    Some(Turn::Begin(NewStep { tier, model, rides, is_for_answers }))
+    let model = turns.model(tier, tier_work, first_token && tier == top)?;
+    let piggybacks = turns.take_piggybacks(&by_tier, tier, &model);
+    let is_for_answers = have_answers_waited && tier_work.has_answers_on(&model);
+    Some(Turn::Begin(NewStep { tier, model, piggybacks, is_for_answers }))
 }
 
-/// Number of long prompts that wait behind answers, unless an editor is active.
-fn burst_prompts(scheduler: &Scheduler, claims: &Claims, top: Tier) -> u32 {
-    if top != Tier::Interactive || !claims.of(Tier::LongPrompts).has_steps() || scheduler.has_editor() {
+/// Number of long prompts that wait behind interactive decodes; 0 while an editor is active.
+fn burst_prompts(scheduler: &Scheduler, by_tier: &WorkByTier, top: Tier) -> u32 {
+    if top != Tier::Interactive || !by_tier.of(Tier::LongPrompts).has_steps() || scheduler.has_editor() {
         return 0;
     }
 
@@ -270,36 +272,37 @@ fn burst_prompts(scheduler: &Scheduler, claims: &Claims, top: Tier) -> u32 {
 }
 
 impl Scheduler {
-    /// Whether the prompts of a burst run between this step of answers and the next.
+    /// Whether a burst of long prompts gets extra time slices before the next decode step.
     pub fn is_in_burst(&self) -> bool {
         self.turns.burst.left > 0
     }
 }
 
 impl Turns {
-    /// Leaves credit only to the tiers that have work and wait behind the top one.
-    fn drop_unused_credit(&mut self, claims: &Claims, top: Tier) {
+    /// Resets the credit of every tier that is not waiting behind `top`, so that idle tiers cannot save up turns.
+    fn drop_unused_credit(&mut self, by_tier: &WorkByTier, top: Tier) {
         for tier in Tier::ALL {
-            if tier <= top || !claims.of(tier).exists() {
+            if tier <= top || !by_tier.of(tier).exists() {
                 self.credit[tier.index()] = 0;
             }
         }
     }
 
-    /// Whether this turn of the top tier earns the others credit. Where a user waits, each step does, not each slice.
-    fn counts_for_others(&mut self, top: Tier, claim: &Claim, is_encoding: bool) -> bool {
+    /// Whether this turn of the top tier earns the other tiers credit. Interactive work earns them credit once per
+    /// step, and other work once per time slice.
+    fn counts_for_others(&mut self, top: Tier, tier_work: &TierWork, is_encoding: bool) -> bool {
         if top.class() != Class::Interactive {
             true
         } else if is_encoding {
             self.count_tower_slice()
         } else {
-            !claim.parked
+            !tier_work.parked
         }
     }
 
-    fn earn_credit(&mut self, claims: &Claims, top: Tier, knobs: &EngineKnobs) {
-        for other in claims.below(top) {
-            // Turns do not accumulate: a tier that was overtaken gets one, not several in a row.
+    fn earn_credit(&mut self, by_tier: &WorkByTier, top: Tier, knobs: &EngineKnobs) {
+        for other in by_tier.below(top) {
+            // Cap the credit, so that an overtaken tier gets one turn afterwards, not several in a row.
             let credit = &mut self.credit[other.index()];
             if *credit < TURN_COST {
                 *credit += share(knobs, other);
@@ -307,28 +310,33 @@ impl Turns {
         }
     }
 
-    /// Spends the turns of the less urgent tiers that only decode on this model, whose rows then join the step.
-    fn take_rides(&mut self, claims: &Claims, tier: Tier, model: &ModelName) -> [bool; Tier::COUNT] {
-        let mut rides = [false; Tier::COUNT];
-        // The step of a stage has only some of the layers.
+    /// Selects the less urgent tiers whose decodes piggyback on this model's step, and charges each one turn.
+    fn take_piggybacks(
+        &mut self,
+        by_tier: &WorkByTier,
+        tier: Tier,
+        model: &ModelName,
+    ) -> [bool; Tier::COUNT] {
+        let mut piggybacks = [false; Tier::COUNT];
+        // A pipeline stage runs only some of the layers, so no decode can join its step.
         if tier == Tier::Stage {
-            return rides;
+            return piggybacks;
         }
-        for other in claims.below(tier) {
+        for other in by_tier.below(tier) {
             let credit = &mut self.credit[other.index()];
-            if *credit >= TURN_COST && claims.of(other).only_decodes_on(model) {
+            if *credit >= TURN_COST && by_tier.of(other).only_decodes_on(model) {
                 *credit -= TURN_COST;
-                rides[other.index()] = true;
+                piggybacks[other.index()] = true;
             }
         }
-        rides
+        piggybacks
     }
 
     fn is_any_due(&self, top: Tier) -> bool {
         Tier::ALL.into_iter().any(|tier| tier > top && self.credit[tier.index()] >= TURN_COST)
     }
 
-    /// The tier that runs: the top one, or a less urgent one that has earned its turn.
+    /// Selects the tier that runs: a less urgent one that has earned a turn, or else `top`.
     fn tier(&mut self, top: Tier, first_token: bool) -> Tier {
         let earned = Tier::ALL.into_iter().find(|tier| *tier > top && self.credit[tier.index()] >= TURN_COST);
         match earned {
@@ -348,7 +356,7 @@ impl Turns {
         }
     }
 
-    /// The tier that runs while agents rest: one of another class that has earned its turn.
+    /// Selects the tier that runs during a throttling pause of agents: a non-interactive one that has earned a turn.
     fn tier_in_rest(&mut self) -> Option<Tier> {
         let mut others = Tier::ALL.into_iter().filter(|tier| tier.class() != Class::Interactive);
         let tier = others.find(|tier| self.credit[tier.index()] >= TURN_COST)?;
@@ -356,24 +364,24 @@ impl Turns {
         Some(tier)
     }
 
-    /// The sequence whose image gets this turn of a tier, if any.
-    fn encoding(&mut self, claim: &Claim) -> Option<SequenceId> {
-        let id = claim.encoding?;
-        self.has_encoded = !(self.has_encoded && claim.has_steps());
+    /// The sequence whose image is encoded in this turn, if any. The vision tower alternates with the tier's steps.
+    fn encoding(&mut self, tier_work: &TierWork) -> Option<SequenceId> {
+        let id = tier_work.encoding?;
+        self.has_encoded = !(self.has_encoded && tier_work.has_steps());
         self.has_encoded.then_some(id)
     }
 
-    /// Returns whether this slice completes the equivalent of a step.
+    /// Counts a time slice of the vision tower. Returns whether it completes the equivalent of one step.
     fn count_tower_slice(&mut self) -> bool {
         self.tower_slices = (self.tower_slices + 1) % TOWER_SLICES_PER_STEP;
         self.tower_slices == 0
     }
 
-    /// Selects the model that has waited longest; one that owes a first token overtakes it, but only a few times in a
-    /// row.
-    fn model(&mut self, tier: Tier, claim: &Claim, first_token: bool) -> Option<ModelName> {
-        let longest = self.longest_waiting(tier, claim.models.iter())?;
-        let owing = claim.models.iter().filter(|work| first_token && work.owes_first_token);
+    /// Selects the model that has waited longest. A model with a request waiting for its first token overtakes it, but
+    /// only a few times in a row.
+    fn model(&mut self, tier: Tier, tier_work: &TierWork, first_token: bool) -> Option<ModelName> {
+        let longest = self.longest_waiting(tier, tier_work.models.iter())?;
+        let owing = tier_work.models.iter().filter(|work| first_token && work.owes_first_token);
         let owing = self.longest_waiting(tier, owing);
         let chosen = match owing {
             Some(owing) if owing != longest && self.passed_model < FIRST_TOKENS_IN_A_ROW => {

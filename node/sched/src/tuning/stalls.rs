@@ -1,7 +1,8 @@
-//! Finds variants that stall after they have won their trial.
+//! Detects kernel variants that stall in real steps after they have won their tuning trial.
 //!
-//! A slow step alone proves nothing: the machine may swap or wake, or the context may cost more than was expected. So
-//! the variant is suspended, and the next step of its kind is the control. Only a far quicker control is a strike.
+//! A slow step alone proves nothing: the machine may be swapping or waking up, or the context may cost more than
+//! expected. So the variant is suspended, and the next similar step is the *control*. Only a far quicker control counts
+//! as a *strike* against the variant. A step's *slowness* is its time as a multiple of `slow_from`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,53 +12,54 @@ use pomona_common::machine::tuning::StepTime;
 
 use crate::step::RowWork;
 
-/// A step is slow from this multiple of its expected time. Heat and Low Power Mode cost a factor of two or three.
+/// A step counts as slow from this multiple of its expected time. Heat and Low Power Mode only cost a factor of two or
+/// three.
 const SLOW_FACTOR: f64 = 8.0;
-/// Seconds that a step may always take. Metal compiles a kernel at its first use.
+/// A step shorter than this never counts as slow, since Metal compiles a kernel at its first use.
 const MIN_SLOW_SECONDS: f64 = 2.0;
-/// Factor by which a control step has to be quicker than the slow one.
+/// A kernel variant is blamed for a slow step only if the next step without it is this many times quicker.
 const CONTRAST: f64 = 4.0;
 const MAX_STRIKES: u32 = 3;
-/// Normal steps with a variant that take back one of its strikes.
+/// Number of normal steps with a kernel variant that cancel one of its recorded stalls (strikes).
 const FORGIVING_STEPS: u32 = 1000;
-/// Time after a variant's last strike from which one normal step takes back all of them: a pause of the machine looks
-/// like a stall. Time alone does not, since a variant that always stalls may be used rarely.
+/// Time after a variant's last stall from which one normal step cancels all its strikes, since a pause of the machine
+/// looks like a stall. Time alone is not enough, because a variant that always stalls may be used rarely.
 const FORGIVING_TIME: Duration = Duration::from_secs(600);
 
-/// Time from which a step of these rows is slow, scaled from a measured one. At a context of `context_unit` tokens,
-/// attention costs as much as the weights.
+/// The duration from which a step with this work counts as slow, scaled from a `measured` step. At a context of
+/// `context_unit` tokens, attention costs as much as the weights.
 pub fn slow_from(measured: &StepTime, rows: &[RowWork], context_unit: u32) -> Duration {
     let cost = |context: u32| 1.0 + f64::from(context) / f64::from(context_unit.max(1));
     let work: f64 = rows.iter().map(|row| f64::from(row.fed()) * cost(row.start)).sum();
     let longest = rows.iter().map(|row| cost(row.start)).fold(1.0, f64::max);
-    // Fewer tokens read the same weights and KV.
+    // A step with fewer tokens still reads the same weights and KV, so the longest context sets a floor.
     let growth = (work / f64::from(measured.tokens.max(1))).max(longest) / cost(measured.context);
     let seconds = SLOW_FACTOR * measured.seconds * growth.max(1.0);
     Duration::try_from_secs_f64(seconds.max(MIN_SLOW_SECONDS)).unwrap_or(Duration::MAX)
 }
 
-/// The evidence against the variants of one model.
+/// Tracks the stalls of one model's kernel variants.
 #[derive(Debug, Clone, Default)]
 pub struct StallWatch {
     suspended: Vec<Suspension>,
-    /// Slowness that steps have had without any variant.
+    /// How slow steps have been with all variants off, as a multiple of `slow_from`.
     baseline: f64,
     debts: BTreeMap<FastPath, Debt>,
 }
 
-/// A variant that waits for its control step.
+/// A variant that is switched off until a step without it shows whether it caused a stall.
 #[derive(Debug, Clone, Copy)]
 struct Suspension {
     variant: FastPath,
-    /// Slowness of the step that it is suspected of.
+    /// Time of the suspicious step, as a multiple of `slow_from`.
     stall: f64,
-    /// Whether memory was short in that step or since.
+    /// Whether memory was short during or since the slow step, which would explain it.
     is_excused: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Debt {
-    /// Normal steps that a variant needs to lose all of its strikes.
+    /// Number of normal steps that the variant needs to cancel all its recorded stalls.
     steps: u32,
     last_strike: Duration,
 }
@@ -67,8 +69,9 @@ impl StallWatch {
         self.suspended.iter().map(|suspension| suspension.variant)
     }
 
-    /// Judges a step. `variants` serve steps like it unless they are suspended, the likeliest to stall first, and
-    /// `slowness` is its time as a multiple of [`slow_from`]. Returns a variant that is to be dropped for good.
+    /// Judges a step. `variants` are those that apply to such a step unless suspended, the likeliest to stall first.
+    /// `slowness` is the step's time as a multiple of [`slow_from`]. Returns a variant that should be disabled
+    /// permanently.
     pub fn note(
         &mut self,
         variants: &[FastPath],
@@ -98,7 +101,7 @@ impl StallWatch {
             self.suspended.push(Suspension { variant, ..suspect });
             return None;
         }
-        // Swapping makes some steps slow and others not, so the variant gets its next chance afterwards.
+        // Swapping slows steps at random, so keep the variant suspended until memory is no longer short.
         if is_quicker && is_short_of_memory {
             return None;
         }
@@ -147,7 +150,8 @@ mod tests {
         run_every(Duration::from_millis(100), watch, is_short_of_memory, slowness)
     }
 
-    /// The first variant that is dropped, and its step. `slowness` gets a step's number and its variants.
+    /// Simulates steps, and returns the first variant that is disabled, with the step's number. `slowness` is given
+    /// each step's number and active variants.
     fn run_every(
         period: Duration,
         watch: &mut StallWatch,

@@ -1,4 +1,4 @@
-//! The lines of a job: their fixed text, their slabs, and the rows beyond the base slots.
+//! The lines of a job: their fixed text, their slabs, and the rows beyond the guaranteed slots.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -119,7 +119,7 @@ fn decoding_rows_with_states_share_few_slabs() {
 }
 
 #[test]
-fn at_most_ten_batch_rows_ride_with_an_editor_or_an_agent_and_no_further_one_enters() {
+fn at_most_ten_batch_rows_piggyback_on_an_editor_or_an_agent_and_no_further_one_enters() {
     for (cost, is_unmarked) in [(ATTENTION, false), (RECURRENT, false), (RECURRENT, true)] {
         let mut world = with_full_batch(cost);
         world.is_unmarked = is_unmarked;

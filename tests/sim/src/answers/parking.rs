@@ -12,7 +12,7 @@ impl<P: Copy + Eq> Answers<P> {
     /// The answers whose next search for a target is due.
     pub fn searching(&self, now: u64) -> impl Iterator<Item = (u64, &Request)> {
         let answers = self.answers.iter();
-        let due = answers.filter(move |(_, answer)| matches!(answer.stage, Stage::Homeless(at) if at <= now));
+        let due = answers.filter(move |(_, answer)| matches!(answer.stage, Stage::Unrouted(at) if at <= now));
         due.map(|(number, answer)| (*number, answer.rest()))
     }
 
@@ -29,7 +29,7 @@ impl<P: Copy + Eq> Answers<P> {
         if let Some(answer) = self.answers.get_mut(&number) {
             answer.hold = answer.hold.max(MODEL_TIMEOUT_MS);
             answer.refused.clear();
-            answer.stage = Stage::Homeless(now + MODEL_RETRY_MS);
+            answer.stage = Stage::Unrouted(now + MODEL_RETRY_MS);
         }
     }
 

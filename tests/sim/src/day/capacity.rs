@@ -1,5 +1,5 @@
-//! Capacity for aggregate load: the tokens a second that the machines sustain with no interactive load, each within the
-//! watts that are comfortable there. It ignores closed lids, builds and calls, so a day has less than that.
+//! Capacity for aggregate load: the tokens a second that the machines sustain with no interactive load, each within its
+//! power budget. It ignores closed lids, builds and calls, so a day has less than that.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -63,7 +63,7 @@ pub fn minutes(answers: &[Interactive]) -> (usize, usize) {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Share {
     pub chip: String,
-    /// Aggregate tokens a second that it would make within its comfort.
+    /// Aggregate tokens a second that it would make within its power budget.
     pub capacity_tok_s: f64,
     /// Aggregate tokens a second that it made, whether or not they were delivered.
     pub made_tok_s: f64,
@@ -75,7 +75,7 @@ pub struct Share {
     pub busy_h: f64,
     /// Energy of its engine.
     pub joules: f64,
-    /// Seconds above its comfort, and of those the ones in which aggregate work ran.
+    /// Seconds above its power budget, and of those the ones in which aggregate work ran.
     pub hot_s: (f64, f64),
 }
 
@@ -122,7 +122,7 @@ pub struct Figures {
     pub capacity_tok_s: f64,
     /// Energy of the engines' work over the tokens that were delivered.
     pub joules_per_token: f64,
-    /// Seconds that laptops drew more than is comfortable, all together, and those in which aggregate work had run
+    /// Seconds that laptops were over their power budgets, all together, and those in which aggregate work had run
     /// there within ten seconds.
     pub hot_s: f64,
     pub hot_with_aggregate_s: f64,

@@ -64,13 +64,13 @@ const DEFINITIONS: [(&str, &str); 5] = [
     ),
     (
         "capacity",
-        "aggregate tokens a second that the machines sustain with no interactive load, each within its comfortable watts, of conversations that stay with it",
+        "aggregate tokens a second that the machines sustain with no interactive load, each within its power budget, of conversations that stay with it",
     ),
     (
         "load",
         "an hour of requests is a day of eight: whole conversations at eight times their time, with their own time between turns; interactive ones dealt in turn to those whose lid is open, aggregate ones thinned or repeated to the wanted share of capacity",
     ),
-    ("hot s", "seconds of all laptops together above comfortable watts; (agg): with aggregate work there"),
+    ("hot s", "seconds of all laptops together above their power budgets; (agg): with aggregate work there"),
     (
         "tuning",
         "six slots for aggregate work on each machine, a latency buffer of 1: the best of those tried (src/policy.rs)",

@@ -77,7 +77,7 @@ const TABLE: [Line; 3] = [
 /// A node at the end of a second.
 #[derive(Debug, Clone, Copy)]
 struct Second {
-    /// Lower and upper bound for each line of the table: MB, percent of memory, percent of comfort.
+    /// Lower and upper bound for each line of the table: MB, percent of memory, percent of the power budget.
     counts: [(f64, f64); 3],
     watts: f64,
     /// Whether more is being written to swap.

@@ -14,7 +14,7 @@ use crate::world::actions::Action;
 use crate::world::client::End;
 
 const LAPTOP: usize = 1;
-/// What is comfortable at a laptop with this chip, in watts.
+/// The power budget of a laptop with this chip, in watts.
 const COMFORT_WATTS: f64 = 45.0;
 /// Minimum time between a step down and the next step up, in milliseconds.
 const STEP_UP_DELAY_MS: u64 = 60_000;
@@ -43,7 +43,7 @@ fn hot(seed: u64, for_good: bool) -> World {
         let tokens = world.random.between(5, 40) as u32;
         world.at(9_500 + i * 600, ask(i, Class::Interactive, tokens));
     }
-    // The person's own work takes most of what is comfortable.
+    // The person's own work takes most of the power budget.
     world.at(9_000, Action::Person(LAPTOP, person(25.0)));
     world.at(290_000, Action::Person(LAPTOP, person(0.0)));
     if for_good {

@@ -1,4 +1,4 @@
-//! Estimates for how long running jobs will have lines to send.
+//! Estimates how long running batch jobs will still have lines (requests) to send.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use crate::planner::fit::Site;
 use crate::records::batch_jobs::JobStatus;
 use crate::state::ClusterState;
 
-/// Rate at which a busy node gives weights, in bytes a second. The job keeps every source busy.
+/// Assumed rate of a copy from a busy node, in bytes a second. The job keeps every source busy.
 const COPY_BYTES_PER_S: u64 = 40 << 20;
-/// Assumed rate of a load from an SSD, and the seconds that the plan and the reports around it take.
+/// Assumed rate of loading weights from an SSD. The next constant adds the delay of planning and reporting.
 const LOAD_BYTES_PER_S: u64 = 1 << 30;
 const LOAD_OVERHEAD_S: u64 = 5;
 
-/// The running jobs of one owner with one model.
+/// The running batch jobs of one owner with one model.
 pub(super) struct Backlog<'a> {
     pub(super) model: &'a ModelRecord,
     pub(super) owner: BatchOwner,
@@ -29,11 +29,12 @@ pub(super) struct Backlog<'a> {
     origin: Option<NodeId>,
     remaining_lines: u64,
     finished_lines: u64,
-    /// Since the start of the oldest job.
+    /// Seconds since the start of the oldest job.
     elapsed_s: u64,
 }
 
-/// Jobs whose lines name several models have none, since the state does not list those models.
+/// Groups running jobs by model and owner. A job that uses several models is skipped, since the cluster state does not
+/// list them.
 pub(super) fn backlogs(state: &ClusterState, now_s: u64) -> Vec<Backlog<'_>> {
     let mut found: BTreeMap<(&ModelName, BatchOwner), Backlog<'_>> = BTreeMap::new();
     for job in state.batches.jobs.values().filter(|job| job.status == JobStatus::InProgress) {
@@ -73,26 +74,26 @@ impl<'a> Planning<'a> {
         self.state.rank_for(scope, site.id, site.node.audience).is_some()
     }
 
-    /// The nodes that are to hold a backlog's model, and may take its lines.
+    /// The nodes that are assigned a backlog's model, and may run its requests.
     pub(super) fn replicas_for(&self, backlog: &Backlog<'a>) -> Vec<&Site<'a>> {
         let holders = self.sites.values().filter(|site| site.serves(&backlog.model.name));
         holders.filter(|site| self.may_take_lines(site, backlog)).collect()
     }
 
-    /// Checks that lines will still be waiting to be sent when a node has copied and loaded their model.
+    /// Checks that the job will still have unsent requests by the time a node has copied and loaded its model.
     pub(super) fn outlasts_copy(&self, backlog: &Backlog<'a>, site: &Site<'a>) -> Result<(), JobObstacle> {
         let model = backlog.model;
         let replicas = self.replicas_for(backlog);
         let working: Vec<_> = replicas.iter().filter(|site| site.node.loaded.contains(&model.name)).collect();
-        // Without a queue, something other than the number of Macs limits the job, such as its key.
-        // A second replica still lets the job survive the loss of the first.
+        // If no replica has a queue, more Macs would not help: something else limits the job, such as its API key. A
+        // second replica is still added, so that the job survives the loss of the first.
         let has_queue = working.iter().any(|site| site.node.queued.contains(&model.name));
         let lacks_second = replicas.iter().filter(|site| site.takes_copies()).count() < SHARED_REPLICAS;
         if working.is_empty() || !(has_queue || lacks_second) {
             return Err(JobObstacle::NoQueue);
         }
 
-        // Lines in flight count as finished, so this is a lower bound even before the first result.
+        // Count requests in flight as finished. The remaining time is then a lower bound, even before the first result.
         let in_flight: u64 = working.iter().map(|site| u64::from(lines_on_node(site.node.batch_slots))).sum();
         let unsent = backlog.remaining_lines.saturating_sub(in_flight);
         let at_present_s =

@@ -1,4 +1,4 @@
-//! Reasons why a node gets no replica for a batch job. The job's owner reads them, so they name no other model.
+//! Reasons why a node gets no replica for a batch job. They are shown to the job's owner, so they name no other model.
 
 use std::fmt;
 

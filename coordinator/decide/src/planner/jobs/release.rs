@@ -1,6 +1,8 @@
-//! Brings back the models that made way for a batch job, and the context that its model took from others.
+//! Removes a batch job's temporary replicas, to restore the models that they evicted and the context length that they
+//! took from others.
 //!
-//! A replica that leaves agents their context stays, because the default policy would load the stored model again.
+//! A replica that evicted nothing and leaves other models enough context stays, because the default policy would load
+//! the stored model again.
 
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
@@ -12,14 +14,14 @@ use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::batch_jobs::JobStatus;
 use crate::records::placement::Replicas;
 
-/// Seconds for which a replica outlasts its job, so that the next job of a script finds it.
+/// Seconds for which a replica outlasts its job, so that the next job of a script can reuse it.
 const GRACE_S: u64 = 30;
 
-/// A replica that a job has caused.
+/// A temporary replica that was added for a batch job.
 struct JobReplica<'a> {
     node: NodeId,
     model: &'a ModelRecord,
-    /// The models that made way, as far as the node may still load them.
+    /// The models that this replica evicted, as far as the node may still load them.
     replaced: Vec<&'a ModelRecord>,
 }
 
@@ -72,7 +74,7 @@ impl<'a> Planning<'a> {
     fn why_ends(&self, site: &Site<'a>, replica: &JobReplica<'a>) -> Option<&'static str> {
         let JobReplica { model, replaced, .. } = replica;
         let policy = self.state.placement.policy(&model.name);
-        // An operator has asked for the replica meanwhile.
+        // An operator has since set a policy for this model, so the replica is no longer temporary.
         if policy.keeps_on(site.id) || policy.replicas != Replicas::Everywhere {
             return None;
         }
@@ -85,7 +87,8 @@ impl<'a> Planning<'a> {
             return None;
         }
 
-        // Replicas that are still loading count, or one loss would end all of a job's replicas.
+        // Replicas that are still loading count too. Otherwise the loss of one would end all of a job's replicas at
+        // once.
         let lacks_replicas = |former: &&ModelRecord| {
             let replicas =
                 self.sites.values().filter(|other| other.takes_copies() && other.serves(&former.name));
@@ -102,7 +105,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Whether the former models fit again, and no other rule would load the job's model again at once.
+    /// Whether the evicted models would fit again, and no other rule would reload the job's model at once.
     fn would_stay_unloaded(&self, site: &Site<'a>, replica: &JobReplica<'a>) -> bool {
         let JobReplica { model, replaced, .. } = replica;
         let has_other_replica = self.other_shared_replicas(site, &model.name).next().is_some();

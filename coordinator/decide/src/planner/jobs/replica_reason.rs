@@ -1,7 +1,7 @@
-//! The plan's reason for a replica that a batch job has caused.
+//! Writes and parses the reason that the plan records for a batch job's temporary replica.
 //!
-//! The replicated reason is the only record of the models that made way, so a new leader brings them back too. Stored
-//! plans have this text: keep reading it if it ever changes.
+//! This replicated text is the only record of the evicted models, and lets a new leader restore them. Stored plans
+//! contain it, so keep parsing the old form if it ever changes.
 
 use pomona_common::{ModelName, ModelRecord};
 
@@ -16,7 +16,7 @@ pub(super) fn write(replaced: &[&ModelRecord]) -> String {
     format!("{OPENING}, in place of {}", names.join(", "))
 }
 
-/// The models that made way; `None` for the reason of any other replica.
+/// Parses the evicted models out of a reason; `None` if the replica was not added for a batch job.
 pub(super) fn read(reason: &str) -> Option<Vec<ModelName>> {
     let quoted = reason.strip_prefix(OPENING)?.split('`').skip(1).step_by(2);
     Some(quoted.filter_map(|name| name.parse().ok()).collect())

@@ -1,4 +1,4 @@
-//! Decides whether a node can take a batch job's model, and which of its models make way.
+//! Decides whether a node can take a batch job's model, and which of its models it evicts.
 
 use pomona_common::{MachineRole, ModelName, ModelRecord};
 
@@ -7,18 +7,18 @@ use super::obstacle::JobObstacle;
 use crate::planner::Planning;
 use crate::planner::copies::SHARED_REPLICAS;
 use crate::planner::fit::Site;
-use crate::planner::giving_way::spare_unneeded;
+use crate::planner::giving_way::minimal_victims;
 use crate::planner::rejection::Rejected;
 use crate::records::placement::{Replicas, USE_STEP_S};
 
-/// Seconds without a request on a node after which a model may make way there.
+/// Seconds without a request on a node after which a batch job may evict a model there.
 pub(super) const UNUSED_S: u64 = 15 * 60;
-/// A sequence cannot use one part in so many of the KV budget: an engine keeps some for short requests, and a row has
-/// state that does not grow with its tokens.
+/// The KV budget divided by this is unavailable to one long sequence: the engine reserves some for short requests, and
+/// each sequence has state of a fixed size.
 const BUDGET_MARGIN_DIVISOR: u64 = 8;
 
 impl<'a> Planning<'a> {
-    /// The models that a node unloads for a further replica.
+    /// The models that a node has to evict for a job's replica, or the reason why it cannot take one.
     pub(super) fn room_for_job(
         &self,
         site: &Site<'a>,
@@ -72,14 +72,15 @@ impl<'a> Planning<'a> {
         Err(obstacle)
     }
 
-    /// The fewest unused models whose memory suffices. The planner would load a needless victim again at once.
+    /// A minimal set of unused models whose eviction frees enough memory. The planner would reload a needless victim at
+    /// once.
     fn unused_victims(&self, site: &Site<'a>, model: &ModelRecord) -> Option<Vec<&'a ModelRecord>> {
         let mut victims =
             self.records(site.holds.iter().copied().filter(|name| self.may_make_way(site, name)));
         site.fits(model, &victims).ok()?;
 
         victims.sort_by_key(|victim| self.rank(victim));
-        Some(spare_unneeded(victims, |others| site.fits(model, others).is_ok()))
+        Some(minimal_victims(victims, |others| site.fits(model, others).is_ok()))
     }
 
     fn may_make_way(&self, site: &Site<'a>, held: &ModelName) -> bool {
@@ -90,7 +91,7 @@ impl<'a> Planning<'a> {
             && self.other_shared_replicas(site, held).count() >= SHARED_REPLICAS
     }
 
-    /// Seconds since a loaded model's last request on a node; `None` while it works, or is not loaded.
+    /// Seconds since a model's last request on a node; `None` while the model is busy or not loaded.
     pub(super) fn idle_s(&self, site: &Site<'a>, model: &ModelName) -> Option<u64> {
         if !site.node.loaded.contains(model) || site.node.busy.contains(model) {
             return None;
@@ -99,11 +100,12 @@ impl<'a> Planning<'a> {
             return site.reported_use(model).map(|used| used.idle_s);
         }
 
-        // A node up to 0.5.0 does not tell, so the use in the whole cluster counts. Its record may be a step old.
+        // Nodes up to version 0.5.0 report no use per model, so fall back to the cluster's record, which may lag by
+        // `USE_STEP_S`.
         Some(self.now_s.saturating_sub(self.state.placement.used_s(model) + USE_STEP_S))
     }
 
-    /// The other rack and rented Macs that answer for a model, and go on doing so.
+    /// The other rack and rented Macs that have a model loaded and will keep it.
     pub(super) fn other_shared_replicas(
         &self,
         site: &Site<'a>,
@@ -117,7 +119,8 @@ impl<'a> Planning<'a> {
         })
     }
 
-    /// Whether a model would lose context on this node that no other one has. Clients are told the largest context.
+    /// Whether the change would lower some model's largest context length in the cluster, which is the length
+    /// advertised to clients.
     fn shortens_offered_context(
         &self,
         site: &Site<'a>,
@@ -138,7 +141,7 @@ impl<'a> Planning<'a> {
             };
 
             let stays_here = suffices(budget_after) && victims.iter().all(|victim| victim.name != held.name);
-            // A report does not show the loads that are planned, so the budget counts too.
+            // Reported context lengths ignore planned loads, so check the planned KV budget too.
             let stays_elsewhere = self.other_shared_replicas(site, &held.name).any(|other| {
                 other.node.contexts.get(&held.name) >= Some(&tokens) && suffices(other.kv_budget_after(0, 0))
             });

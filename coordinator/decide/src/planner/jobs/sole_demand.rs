@@ -1,7 +1,7 @@
-//! Finds the models that only batch jobs keep in demand.
+//! Finds the models that are in demand only because of batch jobs.
 //!
-//! The rules for models in demand ask neither how long a job lasts, nor which context clients were told. So a job's
-//! model gets its further replicas from the rules for jobs alone.
+//! The general rules for models in demand consider neither a job's duration nor the context length advertised to
+//! clients. So such a model gets further replicas only from the rules for jobs.
 
 use pomona_common::{Class, MachineRole, ModelName};
 
@@ -22,7 +22,7 @@ impl<'a> Planning<'a> {
     }
 
     fn has_only_job_demand(&self, model: &ModelName, backlogs: &[Backlog<'a>]) -> bool {
-        // A use is recorded up to a step late.
+        // The time of last use may be recorded up to `USE_STEP_S` late.
         let last_use_s = self.state.placement.used_s(model).saturating_sub(USE_STEP_S);
         let is_last_user = self.state.batches.jobs.values().any(|job| {
             job.spec.model.as_ref() == Some(model)
@@ -35,7 +35,8 @@ impl<'a> Planning<'a> {
         let mut classes = self.sites.values().filter_map(|site| site.reported_use(model)?.class);
         let has_other_users = classes.any(|class| class < Class::Batch);
 
-        // The first replica outside laptops always comes on demand, or a job could wait for ever.
+        // Until a rack or rented Mac has the model loaded, the general rules apply. Otherwise a job could wait for
+        // ever.
         let answers =
             |site: &Site<'a>| site.takes_copies() && site.serves(model) && site.node.loaded.contains(model);
         let mut running = backlogs.iter().filter(|backlog| backlog.model.name == *model);

@@ -1,4 +1,4 @@
-//! Says why a running batch job is no faster.
+//! Explains what limits the speed of a running batch job.
 
 use pomona_common::MachineRole;
 
@@ -14,7 +14,8 @@ use crate::state::ClusterState;
 
 const MAX_NAMED_MACHINES: usize = 3;
 
-/// `None` unless the job is in progress, and its lines name one model that a node has loaded.
+/// Describes what limits a job's speed. `None` unless the job is in progress and uses a single model that a node has
+/// loaded.
 pub fn speed_limit(
     state: &ClusterState,
     inventory: &Inventory,
@@ -63,7 +64,7 @@ impl<'a> Planning<'a> {
         format!("it has {} of {total} rack and rented Macs ({named})", total - unused.len())
     }
 
-    /// `None` if the node takes the job's lines.
+    /// Why a node runs none of the job's requests; `None` if it does run them.
     fn why_unused(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> Option<String> {
         let model = backlog.model;
         let why = if !site.holds.contains(&model.name) {

@@ -30,13 +30,13 @@ impl Worker {
 
     /// Lends the tower as much of the KV budget as it has or is about to allocate.
     pub(super) fn update_reserve(&mut self) {
-        let (lent, bytes) = (self.scheduler.reserve(), self.vision.bytes());
-        if bytes == lent {
+        let (reserved, bytes) = (self.scheduler.reserve(), self.vision.bytes());
+        if bytes == reserved {
             return;
         }
-        if bytes > lent {
+        if bytes > reserved {
             let budget = self.scheduler.knobs().kv_budget_bytes;
-            self.save_before_eviction(budget.saturating_sub(bytes - lent), false);
+            self.save_before_eviction(budget.saturating_sub(bytes - reserved), false);
         } else {
             self.buffers.note_unused();
         }

@@ -1,4 +1,5 @@
-//! Decides which parts of another node's turn are copied to this node's disk.
+//! Decides which KV of a conversation turn on another node is copied to this node's disk. The parent module defines
+//! blocks and tails.
 
 #[cfg(test)]
 mod tests;
@@ -11,56 +12,58 @@ use crate::kv_cache::checkpoints::GENERATION_PROMPT_TOKENS;
 use crate::kv_cache::row::serves;
 use crate::row_cost::RowCost;
 
-/// Tokens of a busy conversation that a copy with states or windows may lack. A tail after every turn would wear the disk.
+/// Most tokens by which the copy of an active conversation may lag, for models with recurrent states or sliding
+/// windows. Writing their snapshot after every turn would wear the disk.
 pub const MAX_UNCOPIED_TOKENS: u32 = 4096;
-/// A source offers only prefixes that add a few hundred tokens, and its own may end a little before the wanted one.
+/// A request starts this many tokens before the first wanted prefix end. The source offers only prefixes that add a few
+/// hundred tokens, and its checkpoint may lie slightly before the wanted position.
 const OFFER_MARGIN: u32 = MIN_STATE_TOKENS + BLOCK_TOKENS / 8;
 
-/// A turn that has ended on another node.
+/// A conversation turn that has finished on another node.
 #[derive(Debug, Clone, Copy)]
 pub struct CopiedTurn<'a> {
     pub model: &'a ModelName,
     pub salt: u64,
-    /// Prompt and answer.
+    /// The prompt and the generated tokens.
     pub tokens: &'a [u32],
     pub prompt_len: u32,
     /// See [`pomona_common::Hints::boundaries`].
     pub boundaries: &'a [u32],
     pub cost: RowCost,
-    /// Whether its conversation is idle, so that nothing is deferred.
+    /// Whether the conversation is idle, so that the copy must not be deferred.
     pub is_final: bool,
 }
 
-/// The part of a turn that is on disk.
+/// The part of a conversation's KV that is already on this node's disk.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredPrefix<'a> {
-    /// Tokens in full blocks, from the first one on.
+    /// Number of leading tokens that are stored in full KV blocks.
     pub in_blocks: u32,
-    /// Positions of the tails that follow those blocks.
+    /// Positions of the stored tails, the state snapshots from which a prefix can be resumed.
     pub tails: &'a [u32],
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CopyVerdict {
-    /// The disk lacks too little to ask for.
+    /// The disk lacks too few tokens to justify a fetch.
     Complete,
-    /// Blocks are useless without a tail, and the next turn would supersede that.
+    /// The copy waits: KV blocks are useless without a state snapshot, which the next turn would supersede.
     Deferred,
     Fetch(CopyPlan),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyPlan {
-    /// Position from which the source is asked.
+    /// Token position from which KV is requested.
     pub from: u32,
-    /// Lengths of the wanted prefixes, ascending: one to four.
+    /// Lengths of the one to four prefixes to fetch, ascending.
     pub ends: Vec<u32>,
-    /// The turn as this node would have saved it, which tells what it supersedes.
+    /// The equivalent local save, which tells which stored snapshots become obsolete.
     pub save: SavePlan,
 }
 
 impl StoredPrefix<'_> {
-    /// Length of the longest prefix that a row can be filled with.
+    /// Length of the longest prefix that can be restored from disk.
     pub fn restorable(self, needs_tail: bool) -> u32 {
         let tail = self.tails.iter().copied().max().unwrap_or(0);
         if needs_tail { tail } else { tail.max(self.in_blocks) }
@@ -71,7 +74,7 @@ impl StoredPrefix<'_> {
     }
 }
 
-/// Plans a copy after which the disk restores at least 15 of 16 tokens of the turn, unless it is deferred.
+/// Plans a copy after which at least 15/16 of the turn's tokens can be restored from disk, unless the copy is deferred.
 pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict {
     let len = turn.tokens.len() as u32;
     let needs_tail = turn.cost.has_checkpoints();
@@ -81,7 +84,7 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
     let end = if has_long_answer { len } else { prompt_end };
     let tolerance = (len / ANSWER_DIVISOR).min(BLOCK_TOKENS - 1);
     let restorable = stored.restorable(needs_tail);
-    // Within the tolerance, a tail may still leave too much of a long answer.
+    // A stored prefix within the tolerance of `end` may still lack too many of the generated tokens.
     let is_within_bound = len.saturating_sub(restorable) <= MAX_UNCOPIED_TOKENS;
     if end < BLOCK_TOKENS || (restorable + tolerance >= end && is_within_bound) {
         return CopyVerdict::Complete;
@@ -105,7 +108,7 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
         true => checkpoints(&save, stored),
         false => Vec::from_iter((prompt_end % BLOCK_TOKENS > tolerance).then_some(prompt_end)),
     };
-    // Without states or windows, a few tokens after the last full block are not worth a file.
+    // Without recurrent states or sliding windows, a few tokens after the last full block are not worth a file.
     let last = match needs_tail || end % BLOCK_TOKENS > tolerance {
         true => end,
         false => end / BLOCK_TOKENS * BLOCK_TOKENS,
@@ -119,12 +122,12 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
     CopyVerdict::Fetch(CopyPlan { from, ends, save })
 }
 
-/// The message boundaries at which a model with states or windows gets tails.
+/// The message boundaries at which to fetch state snapshots, for a model with recurrent states or sliding windows.
 fn checkpoints(save: &SavePlan, stored: StoredPrefix<'_>) -> Vec<u32> {
     let earlier = [save.system_end, Some(save.question_end)].into_iter().flatten();
-    // The source takes one checkpoint for boundaries that lie close together, at the first of them.
+    // For boundaries that lie close together, the source has only one checkpoint, at the first of them.
     let (mut ends, others): (Vec<u32>, Vec<u32>) = earlier.partition(|at| serves(*at, save.prompt_end));
-    // An earlier one would have the source send stored blocks again.
+    // Skip boundaries within the stored blocks, since the source would send those blocks again.
     let is_new = |at: &u32| (stored.in_blocks.max(BLOCK_TOKENS)..save.prompt_end).contains(at);
     let further = further_tails(save.cost, save.tokens.len() as u32);
     let wanted = others.into_iter().filter(|at| is_new(at) && !stored.has_tail_for(*at));

@@ -1,7 +1,8 @@
-//! Saves whose tails wait, because the conversation's next turn would supersede them. A released one is planned again,
-//! as [final](SavePlan::is_final).
+//! Defers writing a conversation's tails (state snapshots), because its next turn would supersede them. *Releasing* a
+//! deferred save queues it again, as [final](SavePlan::is_final).
 //!
-//! A 27B model's tail has over 150 MB, so writing one after each turn would wear the SSD. A crash loses a waiting tail.
+//! A 27B model's tail has over 150 MB, so writing one after each turn would wear the SSD. A crash loses a deferred
+//! tail.
 
 #[cfg(test)]
 mod tests;
@@ -15,9 +16,10 @@ use crate::kv_cache::{KvCache, Prompt, SavePlan};
 use crate::scheduler::Scheduler;
 use crate::sequence::Sequence;
 
-/// Time without a turn after which a conversation's tails are written. They are on disk within a minute.
+/// Idle time after which a conversation's deferred state snapshots are written, so that they are on disk within a
+/// minute.
 const IDLE_TIME: Duration = Duration::from_secs(50);
-/// Conversations whose tails wait; the oldest is released.
+/// Most conversations with a deferred save. Beyond that, the oldest is written.
 const MAX_DEFERRED: usize = 32;
 
 #[derive(Debug, Clone)]
@@ -27,7 +29,7 @@ pub(super) struct Deferred {
 }
 
 impl Deferred {
-    /// Whether the save of this sequence will take its place.
+    /// Whether this sequence continues the conversation, so that its save will replace the deferred one.
     fn is_continued_by(&self, sequence: &Sequence) -> bool {
         let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
         is_saved(sequence) && self.plan.is_continued_by(prompt)
@@ -62,7 +64,8 @@ impl Saves {
 }
 
 impl Scheduler {
-    /// Releases the latest first, since a stop may not have time for all. Returns whether any was chosen.
+    /// Queues the chosen deferred saves for writing, the latest first, since a shutdown may not have time for all.
+    /// Returns whether any was chosen.
     fn release_where(&mut self, now: Duration, is_chosen: impl Fn(&Self, &Deferred) -> bool) -> bool {
         let count = self.saves.deferred.len();
         for index in (0..count).rev() {
@@ -73,7 +76,7 @@ impl Scheduler {
         self.saves.deferred.len() < count
     }
 
-    /// Releases the saves of idle conversations, and those that a prompt waits for.
+    /// Queues the deferred saves of idle conversations for writing, and those that a prompt is waiting for.
     pub fn release_due_saves(&mut self, now: Duration) {
         for one in self.saves.deferred.iter_mut().filter(|one| one.idle_at <= now) {
             if self.sequences.values().any(|next| one.is_continued_by(next)) {
@@ -85,13 +88,13 @@ impl Scheduler {
         });
     }
 
-    /// Releases the saves of one model before its unload, or all before a stop.
+    /// Queues deferred saves for writing: one model's before its unload, or all before a shutdown.
     pub fn release_saves(&mut self, model: Option<&ModelName>, now: Duration) {
         self.release_where(now, |_, one| model.is_none_or(|model| one.plan.model == *model));
     }
 
-    /// Releases the saves that would lose a tail to this KV budget, in bytes, or to memory pressure. Returns whether
-    /// there are any.
+    /// Queues the deferred saves whose state snapshots would be evicted by a new KV `budget`, in bytes, or by memory
+    /// pressure. Returns whether there are any.
     pub fn release_saves_before_eviction(
         &mut self,
         budget: u64,
@@ -107,12 +110,12 @@ impl Scheduler {
         self.release_where(now, |scheduler, one| one.tails_in(&shrunk) < one.tails_in(&scheduler.cache))
     }
 
-    /// Records that a save leaves nothing for later: it has written all its tails, or cannot write.
+    /// Drops the deferred part of a save that has already written all its state snapshots, or cannot write.
     pub fn cancel_deferred_save(&mut self, plan: &SavePlan) {
         self.saves.deferred.retain(|one| one.plan != *plan);
     }
 
-    /// Whether the tails of conversations other than a prompt's own still need their rows.
+    /// Whether conversations other than this prompt's have state snapshots that exist only in memory.
     pub(super) fn has_unsaved_tails(&self, prompt: Prompt<'_>) -> bool {
         let is_other = |one: &Deferred| !one.plan.is_continued_by(prompt) && !one.is_running(self);
         self.saves.has_released || self.saves.deferred.iter().any(is_other)

@@ -10,7 +10,7 @@ use crate::sequence::NewSequence;
 pub(super) const NOW: Duration = Duration::from_secs(1);
 pub(super) const SYSTEM_END: u32 = 1500;
 pub(super) const ATTENTION: RowCost = RowCost { token: 100, state: 0, window: None };
-/// The state takes as much as 1,500 tokens, as in Qwen3.5-9B.
+/// The recurrent state is as large as the KV of 1,500 tokens, as in Qwen3.5-9B.
 pub(super) const RECURRENT: RowCost = RowCost { state: 150_000, ..ATTENTION };
 
 pub(super) fn scheduler(cost: RowCost, kv_budget_bytes: u64) -> Scheduler {
@@ -21,7 +21,7 @@ pub(super) fn scheduler(cost: RowCost, kv_budget_bytes: u64) -> Scheduler {
     scheduler
 }
 
-/// A turn whose last message ends four tokens before its prompt does.
+/// A chat request whose last message ends four tokens before the end of its prompt.
 pub(super) fn turn(id: SequenceId, len: u32, max_new: u32) -> NewSequence {
     NewSequence {
         id,
@@ -56,7 +56,7 @@ fn saves_the_prompt_the_system_prompt_and_a_long_answer() {
     assert_eq!(tails(ATTENTION, 8000, 20), [SYSTEM_END, 7996]);
     assert_eq!(tails(ATTENTION, 8000, 500), [SYSTEM_END, 7996, 8499]);
     assert_eq!(tails(RECURRENT, 8000, 500), [SYSTEM_END, 7996, 8499]);
-    // More checkpoints would add over half of the row.
+    // Further snapshots would take more than half the size of the KV, so they are skipped.
     assert_eq!(tails(RECURRENT, 4000, 500), [3996, 4499]);
     assert_eq!(tails(RECURRENT, 1800, 500), [1796]);
 }
@@ -71,7 +71,7 @@ fn a_tool_loop_keeps_the_states_at_its_question() {
     assert_eq!(plan(ATTENTION).tails, [SYSTEM_END, 19_996]);
     let mut plan = plan(RECURRENT);
     assert_eq!(plan.tails, [SYSTEM_END, 5000, 19_996]);
-    // As for a row that was restored past the question.
+    // Simulate a sequence that was restored beyond the last user message, and so has no checkpoint there.
     plan.tails.remove(1);
     assert_eq!([5000, 6000].map(|position| plan.supersedes(position)), [false, true]);
 }

@@ -47,7 +47,7 @@ fn prompt(id: SequenceId, class: Class, len: u32, images: &[ImageSpan]) -> NewSe
     }
 }
 
-/// Returns the number of cached tokens.
+/// Submits and admits a sequence. Returns its number of cached tokens.
 fn admit(scheduler: &mut Scheduler, new: NewSequence) -> u32 {
     scheduler.submit(new, NOW).unwrap();
     scheduler.admit(NOW)[0].cached
@@ -61,7 +61,7 @@ fn next_step(scheduler: &mut Scheduler) -> Option<Step> {
     Some(step)
 }
 
-/// Prefills a sequence with all its features, and ends it. Returns the ends of its steps.
+/// Prefills a sequence with all its images encoded, and ends it. Returns the end position of each step.
 fn finish(scheduler: &mut Scheduler, id: SequenceId) -> Vec<u32> {
     scheduler.set_ready_images(id, usize::MAX);
     let mut ends = Vec::new();
@@ -130,7 +130,7 @@ fn checkpoints_and_saved_tails_move_before_a_whole_image() {
     for cost in [ATTENTION, RECURRENT, WINDOWED] {
         let mut scheduler = scheduler(cost, 1 << 30);
         scheduler.enable_saves();
-        // Without messages, the end of the last one is guessed: here into the image.
+        // Without message boundaries, the checkpoint's position is guessed, and here the guess falls inside the image.
         admit(&mut scheduler, prompt(1, Class::Background, 5000, &[whole(4700, 295)]));
         finish(&mut scheduler, 1);
         assert_eq!(scheduler.take_saves()[0].prompt_end, 4700, "{cost:?}");
@@ -215,7 +215,7 @@ fn slices_for_batch_follow_its_pace_and_its_pause() {
     assert!(scheduler.pending_images().is_empty());
 }
 
-/// Bytes of a row with a prompt of 5,000 tokens.
+/// Bytes of the KV row for a prompt of 5,000 tokens.
 const ROW: u64 = 6144 * 100;
 
 #[test]
@@ -288,7 +288,7 @@ fn a_row_is_sized_for_the_reserve_that_it_waits_for_and_its_wait_is_reported() {
     let new = prompt(1, Class::Interactive, 1100, &[causal(0, 50)]);
     scheduler.submit(new, NOW).unwrap();
     assert_eq!(scheduler.admit(2 * NOW)[0].waited, NOW);
-    // Its shared row has 2,048 tokens, one of its own 1,280.
+    // The prompt's KV row takes 2,048 tokens in a shared slab, but only 1,280 in a slab of its own.
     assert!(!scheduler.can_reserve(reserve));
     assert_eq!(scheduler.wait_for_reserve(1, reserve), Ok(()));
     assert_eq!(scheduler.admit(5 * NOW)[0].waited, 3 * NOW);

@@ -143,7 +143,7 @@ proptest! {
                 _ => {}
             }
 
-            // A preemption may leave room that only the engine's next turn fills.
+            // A preemption may free room that only the next call of `admit` fills.
             let is_settled = (0..10).any(|_| admit(&mut scheduler).is_empty());
             prop_assert!(is_settled);
 

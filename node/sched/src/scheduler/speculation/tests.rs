@@ -35,7 +35,7 @@ fn sequence(id: SequenceId, tokens: Vec<u32>, max_new: u32) -> NewSequence {
     }
 }
 
-/// A scheduler whose sequences have read prompts of one repeated token, and may add `left` more tokens.
+/// A scheduler whose sequences have prefilled prompts of one repeated token, and may generate `left` more tokens.
 fn decoding(sequences: u64, left: u32, is_unmarked: bool) -> Scheduler {
     let mut scheduler = scheduler(DraftDepth::Fixed(15));
     for id in 0..sequences {
@@ -162,18 +162,18 @@ fn a_drafter_serves_few_sequences_without_a_long_match() {
     assert_eq!(depths(3, 100, 8), (vec![], 0));
 }
 
-/// A model of a device. Costs are assumed, and counted in plain steps.
+/// A simulated device. Costs are assumed, in units of a decode step without drafts.
 #[derive(Debug, Clone, Copy)]
 struct Device {
-    /// Extra cost of a step with drafts, and of each draft.
+    /// Fixed extra cost of a step with drafts. The next field is the cost of each draft token.
     wide_cost: f64,
     draft_cost: f64,
-    /// Extra cost of a step that was not queued ahead, where steps are.
+    /// Extra cost of a step that was not queued ahead; `None` on a device that does not pipeline steps.
     host_cost: Option<f64>,
 }
 
 const CPU: Device = Device { wide_cost: 0.2, draft_cost: 0.1, host_cost: None };
-/// A CPU whose BLAS repacks the weights for any product with two rows.
+/// A CPU whose BLAS repacks the weights for any matrix product with two or more tokens.
 const GEMM_CPU: Device = Device { wide_cost: 1.2, draft_cost: 0.06, ..CPU };
 const METAL: Device = Device { wide_cost: 0.0, draft_cost: 0.12, host_cost: Some(0.2) };
 const DEVICES: [Device; 3] = [CPU, GEMM_CPU, METAL];
@@ -184,28 +184,28 @@ struct Drafter {
     token_cost: f64,
 }
 
-/// Cost of a draft model's catching up, and the gap in tokens from which it has to.
+/// The cost for a draft model to process the tokens that it missed, and the gap in tokens from which it has to.
 const CATCH_UP: (f64, usize) = (4.0, 256);
 const ANSWER_TOKENS: u32 = 6000;
 
-/// The next token, from the known ones and whether the step has drafts.
+/// Simulates the target model: returns the next token, given the known ones and whether the step has drafts.
 type Text = fn(&[u32], bool) -> u32;
 
 const NEW: Text = |known, _| known.len() as u32;
 const COPY: Text = |known, _| known.len() as u32 % 50;
-/// New text in which one phrase of five tokens recurs.
+/// Text without repetition, except for one recurring phrase of five tokens.
 const PROSE: Text = |known, _| match known.len() as u32 % 20 {
     nth @ 0..5 => nth,
     _ => known.len() as u32,
 };
-/// The worst text: it repeats itself, except where that is drafted.
+/// The worst case: the text repeats itself, except in steps that have drafts.
 const CONTRARY: Text = |known, has_drafts| match known.len().checked_sub(50) {
     Some(earlier) if !has_drafts => known[earlier],
     _ => known.len() as u32,
 };
 
 impl Drafter {
-    /// Drafts for [`NEW`] text.
+    /// Drafts `depth` tokens of the [`NEW`] text, each correct with a probability of `right_percent`.
     fn draft(self, position: usize, depth: u32) -> Vec<u32> {
         let token = |position: u64| {
             let hash = position.wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -220,7 +220,8 @@ fn time(steps: f64) -> Duration {
     Duration::from_secs_f64(steps / 10.0)
 }
 
-/// Decodes one answer as the engine does. Returns its speed relative to plain steps, and the steps that had drafts.
+/// Decodes one sequence as the engine does. Returns the speed-up over decoding without drafts, and the number of steps
+/// with drafts.
 fn simulate(device: Device, drafter: Option<Drafter>, text: impl Fn(&[u32], bool) -> u32) -> (f64, u32) {
     let mut scheduler = scheduler(DraftDepth::Measured(DraftCost::default()));
     scheduler.set_drafter(&model(), drafter.is_some());
@@ -270,7 +271,7 @@ fn drafts_that_lose_cost_a_bounded_share_of_the_time() {
             let (speed, _) = simulate(device, None, text);
             assert!(speed >= least, "{device:?}: {speed}, not {least}");
         }
-        // It is the credit that stops drafts here, and it lets them begin again.
+        // Here the limit on wasted time stops speculation, and lets it resume later.
         let (speed, drafting_steps) = simulate(device, None, CONTRARY);
         assert!(speed < 0.998 && drafting_steps > 10, "{device:?}: {speed}, {drafting_steps}");
     }
@@ -289,7 +290,7 @@ fn a_copy_gains_after_drafts_have_lost() {
 
 #[test]
 fn a_few_failed_long_drafts_do_not_stop_a_copy() {
-    // Four steps in a row fail, and waste more than the first credit.
+    // The drafts of four consecutive steps are rejected, which wastes more time than the initial allowance.
     let (failures, lost_steps) = (Cell::new(0), Cell::new(0));
     let text = |known: &[u32], has_drafts: bool| {
         if known.len() > 1000 && has_drafts && failures.get() < 4 {

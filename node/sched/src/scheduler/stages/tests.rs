@@ -16,7 +16,7 @@ fn model() -> ModelName {
     "m".parse().unwrap()
 }
 
-/// With the chunks of a GPU.
+/// A scheduler with the large prefill chunks of a GPU.
 fn scheduler(kv_budget_bytes: u64) -> Scheduler {
     let mut knobs = EngineKnobs { kv_budget_bytes, ..EngineKnobs::default() };
     knobs.interactive.prefill_chunk = 2048;

@@ -3,12 +3,12 @@ use proptest::prelude::*;
 use super::*;
 
 const ATTENTION: RowCost = RowCost { token: 100, state: 0, window: None };
-/// The state takes as much as 2,300 tokens, as in a 27B model.
+/// The recurrent state is as large as the KV of 2,300 tokens, as in a 27B model.
 const RECURRENT: RowCost = RowCost { state: 230_000, ..ATTENTION };
 const SYSTEM_END: u32 = 12_000;
 const QUESTION_END: u32 = 13_000;
 
-/// The disk of a target whose source has everything.
+/// A simulated disk of the receiving node. The source is assumed to have every prefix.
 #[derive(Debug, Default)]
 struct Target {
     in_blocks: u32,
@@ -21,7 +21,7 @@ impl Target {
         StoredPrefix { in_blocks: self.in_blocks, tails: &self.tails }
     }
 
-    /// Copies a turn of `len` tokens whose prompt ends four tokens after its last boundary.
+    /// Copies a conversation turn of `len` tokens, whose prompt ends four tokens after its last message.
     fn copy(&mut self, cost: RowCost, boundaries: &[u32], len: u32, is_final: bool) -> CopyVerdict {
         let turn = CopiedTurn {
             model: &"m".parse().unwrap(),

@@ -15,20 +15,20 @@ fn sub_agent(id: SequenceId, len: u32) -> NewSequence {
     new
 }
 
-/// Runs a turn whose blocks are saved, and whose tails wait.
+/// Runs a conversation turn whose KV blocks are saved, and whose state snapshots are deferred.
 fn run_deferred(scheduler: &mut Scheduler, new: NewSequence) {
     run(scheduler, new).unwrap();
     scheduler.note_saved();
 }
 
-/// The prompt ends of the released saves.
+/// The `prompt_end` of each deferred save that is now queued for writing.
 fn released(scheduler: &mut Scheduler) -> Vec<u32> {
     let plans = scheduler.take_saves();
     let finals = plans.iter().filter(|plan| plan.is_final);
     finals.map(|plan| plan.prompt_end).collect()
 }
 
-/// The ends of the blocks and tails on a disk, and the bytes that were written to it.
+/// A simulated disk: its number of KV blocks, the positions of its state snapshots, and the bytes written.
 #[derive(Default)]
 struct Disk {
     blocks: u32,
@@ -55,7 +55,7 @@ fn a_tool_loop_writes_at_most_twice_its_new_kv() {
     const FIRST: u32 = 13_200;
     const TURN: u32 = 600;
     let attention = RowCost::from(64 << 10);
-    // Qwen3.8-27B and Gemma 3 27B.
+    // The costs of Qwen3.8-27B (recurrent) and Gemma 3 27B (windowed).
     let recurrent = RowCost { state: 150_000_000, ..attention };
     let windowed = RowCost {
         window: Some(WindowCost { token: 416 << 10, room: 2048, tokens: 1024 }),
@@ -106,7 +106,7 @@ fn a_conversation_is_not_idle_while_its_next_turn_runs() {
     scheduler.submit(turn(2, 8600, 2), NOW).unwrap();
     scheduler.release_due_saves(NOW + IDLE_TIME);
     assert!(released(&mut scheduler).is_empty());
-    // A turn that is cancelled in the queue leaves no save of its own.
+    // A turn that is cancelled in the queue plans no save, so the earlier one still has to be written.
     scheduler.end(2);
     scheduler.release_due_saves(NOW + 2 * IDLE_TIME);
     assert_eq!(released(&mut scheduler), [7996]);
@@ -142,7 +142,7 @@ fn only_a_prompt_that_would_trim_another_conversation_waits_for_its_tail() {
     continued.submit(turn(2, 12_000, 2), NOW).unwrap();
     assert_eq!(continued.admit(NOW).len(), 1);
 
-    // More than half of it is cached.
+    // More than half of this prompt is cached, so only the risk of a partial eviction makes it wait.
     scheduler.submit(sub_agent(2, 2900), NOW).unwrap();
     assert_eq!(scheduler.admit(NOW), []);
     scheduler.release_due_saves(NOW);
@@ -162,7 +162,7 @@ fn a_smaller_budget_or_pressure_releases_only_what_it_evicts() {
     assert!(smaller.release_saves_before_eviction(allocated / 2, false, NOW));
     assert_eq!(released(&mut smaller), [7996]);
 
-    // Under pressure only the longest and the latest row stay.
+    // Under memory pressure, only the longest and the latest conversation stay cached.
     run_deferred(&mut scheduler, sub_agent(2, 5000));
     run_deferred(&mut scheduler, sub_agent(3, 6000));
     assert!(scheduler.release_saves_before_eviction(1 << 30, true, NOW));

@@ -64,15 +64,15 @@ mod tests {
         let there: Inventory = [(node, NodeInventory::default())].into();
         let gone = Inventory::new();
         let at = |ms: u64| Duration::from_millis(5_000 + ms);
-        let mut patience = PlanningDelay::default();
-        assert!(patience.waits(&state, &gone, at(0)), "nodes are dialling");
-        assert!(!patience.waits(&state, &there, at(500)));
-        assert!(patience.waits(&state, &gone, at(10_000)));
-        assert!(!patience.waits(&state, &gone, at(11_000)), "it is lost");
+        let mut delay = PlanningDelay::default();
+        assert!(delay.waits(&state, &gone, at(0)), "nodes are dialling");
+        assert!(!delay.waits(&state, &there, at(500)));
+        assert!(delay.waits(&state, &gone, at(10_000)));
+        assert!(!delay.waits(&state, &gone, at(11_000)), "it is lost");
         // One that comes and goes does not stop planning.
         let planned = (0..40).filter(|i| {
             let seen = if i % 2 == 0 { &gone } else { &there };
-            !patience.waits(&state, seen, at(20_000 + i * 500))
+            !delay.waits(&state, seen, at(20_000 + i * 500))
         });
         assert!(planned.count() >= 10);
         Ok(())
