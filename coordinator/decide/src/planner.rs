@@ -1,10 +1,10 @@
 //! Decides which node holds which model. Pure: takes state, inventory and time, and returns the next plan, with the
 //! reason for every move and for every unplaced model.
 //!
-//! Each plan builds on the one before: nodes keep their models as long as they may, and scores only decide where a
-//! replica is added or which surplus one is removed. So the same inventory gives the same plan, planning again changes
-//! nothing, and an additional node removes nothing. A replica that has to leave is unloaded once enough others are
-//! loaded. Disconnected nodes keep their assignments.
+//! Each plan builds on the previous plan: nodes keep their models as long as they are allowed to, and scores only
+//! decide where a replica is added or which surplus replica is removed. So the same inventory gives the same plan,
+//! planning again changes nothing, and adding a node unloads nothing. A replica that must be moved is unloaded once
+//! enough other replicas are loaded. Disconnected nodes keep their assignments.
 //!
 //! | term | meaning |
 //! |---|---|
@@ -53,8 +53,8 @@ use score::score;
 pub use spare_copies::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
 pub use switch::{Switch, has_other_place, switch, switchable};
 
-/// Most loads and unloads in one plan; the next plan follows half a second later. The limit is low, so that a mistake
-/// is noticed before it reaches every node.
+/// Maximum number of loads and unloads in one plan; the next plan follows half a second later. The limit is low, so
+/// that a mistake is noticed before it reaches every node.
 pub const MAX_MOVES_PER_PLAN: usize = 16;
 
 /// The result of planning.
@@ -82,7 +82,8 @@ pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutc
             unplaced.insert(model.name.clone(), why);
         }
     }
-    // Copies on demand come last, so that policies and already stored models get the memory first.
+    // Automatic copies of models in demand are planned last, so that replicas required by a policy and already stored
+    // models get the memory first.
     for goal in [CopyGoal::Redundancy, CopyGoal::IdleMachines] {
         for model in &order {
             if planning.copy_on_demand(model, goal) {
@@ -100,7 +101,7 @@ struct Planning<'a> {
     now_s: u64,
     sites: BTreeMap<NodeId, Site<'a>>,
     moves: Vec<Move>,
-    /// Models whose last copy is being copied off a departing node.
+    /// Models that only a departing node stores, and whose weights are being copied to another node.
     being_saved: BTreeSet<ModelName>,
 }
 
@@ -156,7 +157,8 @@ impl<'a> Planning<'a> {
         }
         match site.may_hold(model) {
             Ok(()) => None,
-            // The old version stays loaded, so that its requests finish while the new one is copied.
+            // The node stores an old version, which stays loaded so that its requests finish while the update is
+            // copied.
             Err(Rejected::OtherContents) if site.is_outdated(model) => None,
             Err(rejected) => Some(rejected.to_string()),
         }
@@ -199,7 +201,8 @@ impl<'a> Planning<'a> {
             self.push_out_others(model, &policy);
         }
         if !self.has_place(model, &policy) {
-            // As a last resort, allow nodes that the model had to leave for low memory or engine kills.
+            // As a last resort, also allow nodes that this model was moved off because of low memory or repeated engine
+            // kills.
             for site in self.sites.values_mut() {
                 site.unplaced.insert(&model.name);
             }
@@ -283,9 +286,9 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Removes replicas from nodes that are draining, outside the policy's pools, short of memory, quarantined for the
-    /// model or unable to load it. Waits until enough other replicas are loaded. A draining node waits only until its
-    /// deadline, unless the model's last copy is still being copied off it.
+    /// Removes a model's replicas from nodes that are draining, excluded by its policy, short of memory, quarantined
+    /// for the model or unable to load it. The removal waits until enough other replicas are loaded. On a draining node
+    /// it waits only until the drain deadline, unless the model's only copy is still being transferred to another node.
     fn let_go(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let staying = self.staying(model, policy);
         let is_replaced = self.enough_answer(&self.serving_team(&staying), model, policy);
@@ -299,7 +302,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Whether enough of the `staying` replicas are loaded for the others to be removed.
+    /// Whether enough of the `staying` nodes have the model loaded that its other replicas can be removed.
     fn enough_answer(&self, staying: &[NodeId], model: &ModelRecord, policy: &ModelPolicy) -> bool {
         let answering = self.answering(staying, model);
         match policy.replicas {
@@ -368,7 +371,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// The least preferred of these replicas that is not pinned.
+    /// Picks the node whose replica to remove: the lowest-scoring of `ids` on which the model is not pinned.
     fn worst_replica(&self, ids: &[NodeId], model: &ModelRecord, policy: &ModelPolicy) -> Option<NodeId> {
         let removable = ids.iter().filter(|id| !policy.pins.contains(id));
         let worst = removable.filter_map(|id| self.sites.get(id)).min_by_key(|site| {
@@ -479,7 +482,7 @@ impl<'a> Planning<'a> {
         true
     }
 
-    /// The finished plan step: its moves, and the connected nodes that are new to the plan. `None` if it has neither.
+    /// Returns the changes to the current plan: the moves, and the newly connected nodes. `None` if there are neither.
     fn step(self) -> Option<PlanStep> {
         let present = &self.state.plan;
         let ids = self.sites.keys().copied();
@@ -497,7 +500,7 @@ fn may_stay(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy) -> bool 
     let leaves = site.availability.is_draining()
         || site.quarantines(&model.name)
         || site.relocates(&model.name, policy);
-    // A replica that failed to load is replaced, unless the policy is `Everywhere`.
+    // A replica that failed to load is moved to another node, unless the policy already asks for every node.
     let is_useless = site.has_failed(model) && policy.replicas != Replicas::Everywhere;
     is_welcome && !leaves && !is_useless
 }

@@ -1,4 +1,4 @@
-//! A sequence's use of the prefix cache, which follows from the task of its request.
+//! Describes how a sequence uses the prefix cache, depending on its request's task (generation, embedding and so on).
 
 use pomona_common::{ModelName, Request, Task};
 
@@ -10,7 +10,8 @@ use crate::kv_cache::Prompt;
 pub struct Caching {
     /// Only sequences with the same salt share prefixes.
     pub salt: u64,
-    /// See [`pomona_common::Hints::boundaries`].
+    /// Lengths of the prompt's prefixes that later prompts are expected to share, such as the system prompt. See
+    /// [`pomona_common::Hints::boundaries`].
     pub boundaries: Vec<u32>,
     /// The images of the prompt, in order.
     pub images: Vec<ImageSpan>,
@@ -22,10 +23,11 @@ pub struct Caching {
 /// Whether a later prompt will continue a sequence, and so whether its KV is worth keeping.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FollowUp {
-    /// The scheduler decides from the sequence's class, and from the prefix that it shares with other prompts.
+    /// A later prompt may continue the sequence. The scheduler decides whether to keep the KV, based on the sequence's
+    /// priority class and the prefix that it shares with other prompts.
     #[default]
     Possible,
-    /// The sequence runs only to leave its KV in the cache.
+    /// The sequence is a warm-up request, which runs only to put its KV in the prefix cache.
     Certain,
     /// The sequence is not part of a conversation, so its KV is dropped.
     Never,

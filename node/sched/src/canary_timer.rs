@@ -1,20 +1,22 @@
-//! Schedules the *canary*, a test computation that detects corrupted weights. KV that leaves the engine triggers one
-//! anyway; this timer covers work that exports none, such as short prompts.
+//! Schedules the *canary*, a test computation that detects corrupted weights. The engine already runs a canary when it
+//! exports KV. This timer covers work that exports no KV, such as short prompts.
 
 use std::time::Duration;
 
-/// Time between two weight checks (canaries), as a multiple of the last one's duration. This keeps them under 1 % of
-/// the engine's time.
+/// Minimum time between two weight checks (canaries), as a multiple of the last check's duration. This keeps the checks
+/// under 1 % of the engine's time.
 const GAP_PER_COST: u32 = 125;
-/// Least unchecked compute time that makes a weight check urgent. It also applies before the first check was timed.
+/// Minimum compute time since the last weight check before the next check becomes urgent. This is the only threshold
+/// until the duration of a check has been measured.
 const MIN_WORK: Duration = Duration::from_secs(1);
-/// Time after which any unchecked step makes a weight check due.
+/// Time since the last weight check after which the next check becomes due, if any request has run since then.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Pause after each time slice of a weight check while interactive requests run, as a multiple of the slice. They lose
-/// at most a tenth of their speed.
+/// Pause after each time slice of a weight check while interactive requests run, as a multiple of the slice's duration.
+/// The requests thus lose at most a tenth of their speed.
 const REST_PER_SLICE: u32 = 9;
 
-/// Schedules the weight checks (canaries) of one model. Only a step makes a check due, so none wakes an idle engine.
+/// Schedules the weight checks (canaries) of one model. A check becomes due only after a forward pass, so checks never
+/// wake an idle engine.
 #[derive(Debug, Default)]
 pub struct CanaryTimer {
     /// Compute time of requests since the last weight check; `None` if no request has run.
@@ -30,8 +32,8 @@ pub struct CanaryTimer {
 }
 
 impl CanaryTimer {
-    /// Records a step. A health check's step adds no unchecked work, but can trigger the weight check for earlier
-    /// requests.
+    /// Records a forward pass. A pass for a health check (`is_for_request` is false) does not count as unchecked work,
+    /// but can make a weight check due for the work of earlier requests.
     pub fn note_step(&mut self, took: Duration, is_for_request: bool, now: Duration) {
         if is_for_request {
             *self.unchecked_work.get_or_insert_default() += took;

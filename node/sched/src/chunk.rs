@@ -1,5 +1,6 @@
-//! Sizes prefill chunks so that one layer fits in a time slice, and its temporary arrays fit in the scratch memory.
-//! Attention costs more per token as the context grows, so chunks shrink towards the end of a long prompt.
+//! Sizes prefill chunks so that computing one layer fits in a time slice (the time between two preemption points), and
+//! the layer's temporary arrays fit in scratch memory. Attention costs more per token as the context grows, so chunks
+//! shrink towards the end of a long prompt.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,11 +11,12 @@ use crate::prefill_cost::{MIN_CHUNK_TOKENS, PrefillCost, round_down};
 use crate::speed_meter::SpeedMeter;
 use crate::step::RowWork;
 
-/// Smallest chunk of an interactive prompt at zero context, even if a layer then exceeds its time slice. With 0.5B
-/// parameters on two cores, chunks of 16 halved the throughput and made the time to first token nine times as long.
+/// Minimum chunk size for an interactive prompt at zero context, even if a layer then exceeds its time slice. For a
+/// 0.5B model on two cores, 16-token chunks halved the throughput and made the time to first token nine times as long.
 const MIN_INTERACTIVE_TOKENS: f64 = 288.0;
-/// Prefill tokens per second at zero context, assumed until measured: near the 209 to 225 that others publish for dense
-/// models of 9B to 27B on Macs. A low guess only prolongs a slow KV fetch, while a high one abandons a useful fetch.
+/// Prefill speed at zero context, in tokens per second, assumed until it is measured. Published figures for dense 9B to
+/// 27B models on Macs are 209 to 225. The value decides between fetching KV from another node and recomputing it: too
+/// low only prolongs a slow fetch, while too high abandons a useful fetch.
 const ASSUMED_PREFILL_RATE: f64 = 300.0;
 
 /// Chunk sizes and measured speeds of one model.
@@ -44,8 +46,8 @@ impl ChunkSizes {
         Duration::from_secs_f64(token * relative * positions.len() as f64)
     }
 
-    /// Number of tokens that one layer prefills in `time`, after `context` tokens; unbounded before the first
-    /// measurement.
+    /// Number of tokens that one layer can prefill within `time` at a context length of `context`. Returns `u32::MAX`
+    /// until the speed has been measured.
     pub(crate) fn within_time(&self, class: Class, context: u32, time: Duration) -> u32 {
         let Some(seconds) = self.seconds else {
             return u32::MAX;

@@ -1,9 +1,10 @@
-//! Bounds the speculative draft tokens of a step by the scratch memory, so that long drafts take nothing from the KV
-//! budget.
+//! Limits the number of speculative draft tokens in a step to what fits in scratch memory (the memory reserved for
+//! temporary arrays), so that long drafts never use the KV cache's budget.
 
 use crate::prefill_cost::PrefillCost;
 
-/// Most draft tokens per sequence and step. Metal's quantised matrix product takes up to 32 tokens in one tile.
+/// Maximum number of draft tokens per sequence and step. Metal's quantised matrix product handles up to 32 tokens in
+/// one tile.
 pub(crate) const MAX_DEPTH: u32 = 31;
 /// Default of [`DraftCost::short_depth`], for devices without a limit of their own.
 const SHORT_DEPTH: u32 = 7;
@@ -11,13 +12,13 @@ const SHORT_DEPTH: u32 = 7;
 /// Memory cost of verifying draft tokens on one model and back end, beyond that of a prefill chunk of the same length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DraftCost {
-    /// Most draft tokens that the device's decode attention kernel handles. Longer drafts run in interruptible time
-    /// slices, and only if they fit in memory.
+    /// Maximum number of draft tokens that the device's decode attention kernel handles. Longer drafts run in
+    /// interruptible time slices, and only if they fit in memory.
     pub short_depth: u32,
     /// Temporary bytes of a layer for each query-key pair.
     pub pair_bytes: u64,
-    /// Bytes per token that all layers keep until the step ends, to roll back their recurrent states after a rejected
-    /// draft.
+    /// Bytes per token, summed over all layers, that are kept until the step ends so that recurrent states can be
+    /// rolled back after a rejected draft.
     pub rollback_bytes: u64,
     /// Temporary bytes per token for its logits and for sampling.
     pub logit_bytes: u64,
@@ -30,15 +31,16 @@ impl Default for DraftCost {
 }
 
 impl DraftCost {
-    /// Most draft tokens after `context` tokens whose step fits in `scratch` bytes, but at least `short_depth`. The
-    /// step keeps a second copy of the sequence's recurrent states, of `state_bytes`.
+    /// Maximum number of draft tokens that can be verified within `scratch` bytes at a context length of `context`, but
+    /// never less than `short_depth`. `state_bytes` is the size of the sequence's recurrent states, which the step has
+    /// to duplicate.
     pub fn within_memory(self, prefill: PrefillCost, state_bytes: u64, context: u64, scratch: u64) -> u32 {
         let keys = context + u64::from(MAX_DEPTH);
         let dequantized = prefill.dequantized_bytes(keys, scratch);
         let fits = |depth: &u32| {
             let tokens = u64::from(depth + 1);
             let layer = tokens * (prefill.token_bytes + self.pair_bytes * keys) + dequantized;
-            // A layer's arrays are freed only after the next layer's, or the logits, are allocated.
+            // A layer's arrays are freed only after the next layer's arrays (or the logits) have been allocated.
             let next = layer.max(tokens * self.logit_bytes);
             state_bytes + tokens * self.rollback_bytes + layer + next <= scratch
         };

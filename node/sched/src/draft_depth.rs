@@ -1,51 +1,56 @@
-//! Chooses the source and the number (*depth*) of speculative draft tokens, from measured times and acceptance rates.
-//! The cost of verifying more tokens depends on model, device and context. A *drafter* is an MTP head or a draft model,
-//! and a *plain step* is a decode step without drafts.
+//! Chooses how many speculative tokens to draft (the *depth*) and from which *source*, using measured step times and
+//! acceptance rates. A source is either n-gram lookup or a *drafter* (an MTP head or a draft model). The cost of
+//! verifying more tokens depends on model, device and context. A *plain step* is a decode step without drafts.
 //!
-//! Forecasts can be wrong, so each source also has a *credit*, counted in plain steps. The credit grows by the time
-//! that the source's drafts save and by [`LOSS_SHARE`] of every step, and shrinks by the time that they waste. A source
-//! without credit does not draft.
+//! Predictions can be wrong, so each source also has a *credit*: a time budget, measured in plain steps. The credit
+//! grows by the time that the source's drafts save and by [`LOSS_SHARE`] of every step, and shrinks by the time that
+//! they waste. A source without credit does not draft.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::draft_cost::{DraftCost, MAX_DEPTH};
 
-/// Most running sequences for which an MTP head or draft model is used, since it drafts for one sequence at a time.
+/// Maximum number of running sequences at which an MTP head or draft model is still used, since either drafts for only
+/// one sequence at a time.
 pub const MAX_DRAFTER_SEQUENCES: usize = 2;
 /// Share of the decode time that one draft source may waste in the long run.
 const LOSS_SHARE: f64 = 0.01;
-/// Most time, in decode steps, that a draft source can owe, so that one stall of the machine does not stop speculation
-/// for long.
+/// Maximum amount by which a draft source's credit can go negative, in decode steps. The limit keeps a single stall of
+/// the machine from disabling speculation for long.
 const MAX_DEBT_STEPS: f64 = 8.0;
-/// Most saved time, in decode steps, that a draft source can bank. One rejected long draft wastes up to ten, and a few
-/// in a row happen by chance.
+/// Maximum credit that a draft source can accumulate, in decode steps. A rejected long draft wastes up to ten steps'
+/// time, and a few such rejections in a row happen by chance.
 const MAX_SAVED_STEPS: f64 = 64.0;
-/// A sample beyond this multiple of its usual time is an outlier: the machine stalled, or kernels were loaded.
+/// A measured duration above this multiple of the usual duration is an outlier: the machine stalled, or kernels were
+/// being loaded.
 const STALL_FACTOR: f64 = 2.0;
-/// Assumed slowdown from doubling a step's tokens, until that is measured. It is low, so that deeper drafts get tried.
+/// Assumed factor by which a step slows down when its token count doubles, until that is measured. The value is
+/// optimistic, so that longer drafts get tried.
 const ASSUMED_GROWTH: f64 = 1.15;
 /// Assumed time to draft one token, as a share of a decode step without drafts.
 const ASSUMED_DRAFTING_SHARE: f64 = 0.1;
-/// Acceptance rate of an MTP head or draft model until it is measured. The next constant is the number of tokens over
-/// which the rate is averaged.
+/// Assumed acceptance rate of an MTP head or draft model until it is measured. The measured rate is a moving average
+/// over about `ACCEPTANCE_MEMORY` draft tokens.
 const ASSUMED_ACCEPTANCE: f64 = 0.7;
 const ACCEPTANCE_MEMORY: f64 = 32.0;
-/// Acceptance rate below which an MTP head or draft model pays off on no device, whatever noisy timings suggest.
+/// An MTP head or draft model is not used below this acceptance rate. Drafting then loses time on every device, even if
+/// noisy timings suggest a gain.
 const MIN_ACCEPTANCE: f64 = 0.25;
-/// Samples needed before a timing is trusted. The first step of a new shape includes loading its kernels.
+/// Number of measurements needed before a duration is trusted, since the first step of a new shape includes the time to
+/// load its kernels.
 const MIN_SAMPLES: u32 = 2;
-/// Steps after which a measurement expires, so that drafts that did not pay off are tried again.
+/// Number of steps after which a measurement expires, so that draft lengths that gave no speed-up are tried again.
 const MEASUREMENT_LIFETIME_STEPS: u64 = 512;
 /// Steps after which the MTP head or draft model is timed again.
 const DRAFTER_TIMING_INTERVAL_STEPS: u64 = 32;
-/// Contexts below twice this many tokens cost about the same, and share their timings.
+/// All contexts shorter than twice this many tokens share one set of timings, since they cost about the same.
 const SHORT_CONTEXT: u64 = 1024;
 
 /// How a model's number of draft tokens per sequence is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DraftDepth {
-    /// As many as pay off by measurement and fit in memory.
+    /// The number that gives the best measured speed-up and fits in memory.
     Measured(DraftCost),
     /// A fixed number regardless of cost, for tests that must not depend on timing.
     Fixed(u32),
@@ -71,11 +76,12 @@ pub(crate) enum Source {
 struct Rules {
     /// Draft lengths to compare, in addition to the device's `short_depth`.
     depths: &'static [u32],
-    /// Least expected speed-up for which the source drafts.
+    /// Minimum expected speed-up for the source to be used.
     min_gain: f64,
-    /// Initial allowance for wasted time, in decode steps. Only real savings raise the credit above it.
+    /// Initial credit, in decode steps. The per-step allowance (`LOSS_SHARE`) refills the credit only up to this value;
+    /// beyond it, only time saved by accepted drafts adds credit.
     base_credit: f64,
-    /// Credit, in decode steps, at which an exhausted source drafts again.
+    /// Credit, in decode steps, that a source must regain after running out before it may draft again.
     resume_credit: f64,
 }
 
@@ -83,9 +89,9 @@ impl Source {
     fn rules(self) -> Rules {
         match self {
             Self::Lookup => Rules {
-                // With the sequence's own last token, each step then has a power of two of tokens.
+                // Together with the sequence's last token, these lengths make the step's token count a power of two.
                 depths: &[1, 3, 7, 15, MAX_DEPTH],
-                // The threshold is higher because even one draft stops the GPU from pipelining the next step.
+                // Higher than for a drafter, because any lookup draft keeps the next step from being queued ahead.
                 min_gain: 1.15,
                 base_credit: 8.0,
                 resume_credit: 0.0,
@@ -104,18 +110,19 @@ impl Source {
 /// The draft source and the drafting times of one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Drafting {
-    /// The draft source that is charged for the step's time; `None` without speculation.
+    /// The draft source whose credit is updated with this step's time; `None` without speculation.
     pub(crate) source: Option<Source>,
-    /// Time that the draft model took to process the tokens that it had missed.
+    /// Time that the draft model took to process the tokens generated while it was not drafting.
     pub catch_up: Duration,
-    /// Whether the engine should synchronise after drafting, to measure its time. A GPU then idles while the step is
-    /// built.
+    /// Whether the engine should wait for the device after drafting, to measure the drafting time. Waiting has a cost:
+    /// the GPU idles while the verification step is built.
     pub wants_time: bool,
     /// Time spent drafting, if the engine measured it.
     pub took: Option<Duration>,
 }
 
-/// Batch size and context bucket. Decode steps with the same load take about equally long without drafts.
+/// The key under which timings are stored: batch size and context-length bucket. Decode steps with the same key take
+/// about equally long without drafts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Load {
     rows: usize,
@@ -156,7 +163,7 @@ enum Work {
 struct Timing {
     seconds: f64,
     samples: u32,
-    /// The step number of the latest sample.
+    /// The step at which this duration was last measured.
     step: u64,
 }
 
@@ -171,14 +178,14 @@ struct Credit {
 pub(crate) struct DepthChooser {
     pub(crate) depth: DraftDepth,
     pub(crate) has_drafter: bool,
-    /// The draft source expected for the next step. The engine did not queue that step ahead, so this source is charged
-    /// for it.
+    /// The source that is expected to draft in the next step. Expecting drafts keeps the engine from queuing that step
+    /// ahead, so the step's time is charged to this source's credit even if it drafts nothing.
     pub(crate) expected: Option<Source>,
     steps: u64,
     times: BTreeMap<(Load, Work), Timing>,
     /// Each draft source's allowance for wasted time, indexed by `Source`.
     credits: [Credit; 2],
-    /// Acceptance rate of the MTP head or draft model, and the step number of its last measurement.
+    /// Acceptance rate of the MTP head or draft model, and the step at which the rate was last measured.
     acceptance: (f64, u64),
 }
 
@@ -219,7 +226,8 @@ impl DepthChooser {
             credit.steps = (credit.steps + share + own).clamp(-MAX_DEBT_STEPS, MAX_SAVED_STEPS);
             credit.is_exhausted = credit.steps < if credit.is_exhausted { rules.resume_credit } else { 0.0 };
         }
-        // Skip a step that expected drafts but got none: it was not pipelined, so it would distort the baseline.
+        // Do not record a step for which drafts were expected but none were made. The engine did not queue it ahead, so
+        // it would inflate the measured time of a plain step.
         if drafts.drafted > 0 || drafting.source.is_none() {
             self.record(load, Work::Step(drafts.drafted), of_model);
         }
@@ -241,8 +249,8 @@ impl DepthChooser {
         drafting.took.unwrap_or_else(|| Duration::from_secs_f64(usual.unwrap_or(0.0)) * drafted)
     }
 
-    /// The step time that is charged to the draft source, with outliers capped. A stall is not the drafts' fault, and
-    /// charging it would stop speculation for hundreds of steps.
+    /// The step's duration as charged to the draft source's credit, with outliers capped. Drafts do not cause machine
+    /// stalls, and charging a stall in full would disable speculation for hundreds of steps.
     fn charged_seconds(
         &self,
         load: Load,
@@ -251,7 +259,7 @@ impl DepthChooser {
         of_model: Duration,
         plain: f64,
     ) -> f64 {
-        // Expired and single samples count here, so that consistently slow work passes as an outlier only once.
+        // Use even expired or one-off timings here, so that consistently slow work is capped as an outlier only once.
         let known = |work: Work| self.times.get(&(load, work)).map(|timing| timing.seconds);
         let step = known(Work::Step(drafted)).or_else(|| self.step_seconds(load, drafted));
         let draft = known(Work::Draft).unwrap_or(ASSUMED_DRAFTING_SHARE * plain);
@@ -259,8 +267,8 @@ impl DepthChooser {
         bounded(of_model, step.unwrap_or(plain)) + bounded(of_drafter, f64::from(drafted.max(1)) * draft)
     }
 
-    /// Updates the acceptance rate from one sequence's drafts. Drafts after the first rejected one carry no
-    /// information.
+    /// Updates the acceptance rate from one sequence's draft tokens. Tokens after the first rejected token are ignored,
+    /// since they are discarded regardless of their quality.
     pub(crate) fn note_acceptance(&mut self, drafted: usize, accepted: usize) {
         for nth in 0..drafted.min(accepted + 1) {
             let (chance, seen) = (self.acceptance(), f64::from(u8::from(nth < accepted)));
@@ -313,7 +321,8 @@ impl DepthChooser {
         (timing.samples >= MIN_SAMPLES).then_some(timing.seconds)
     }
 
-    /// Time of a step with this many draft tokens: measured, or extrapolated from the nearest measured step with fewer.
+    /// Duration in seconds of a step with `drafted` draft tokens. If that has not been measured, extrapolates from the
+    /// largest smaller number of draft tokens that has.
     fn step_seconds(&self, load: Load, drafted: u32) -> Option<f64> {
         let width = |drafted: u32| load.rows as f64 + f64::from(drafted);
         (0..=drafted).rev().find_map(|narrower| {
@@ -322,8 +331,8 @@ impl DepthChooser {
         })
     }
 
-    /// The draft length up to `most` with the highest expected throughput. `None` if no length pays off, or steps
-    /// without drafts are not measured yet.
+    /// Chooses the draft length, up to `most`, with the highest expected throughput. Returns `None` if no length gives
+    /// enough speed-up, or if plain steps have not been timed yet.
     pub(crate) fn choose(
         &self,
         load: Load,

@@ -1,8 +1,9 @@
 //! Selects the subset of a large vocabulary from which an MTP head drafts, to make its output layer cheaper.
 //!
-//! Tokenizers keep each script in ranges of ids, with its frequent tokens first. So a text predicts its next tokens in
-//! two ways: it repeats its own, and new ones have ids near those that were recently new. A token outside the subset
-//! only costs a rejected draft, because the model verifies drafts against its whole vocabulary.
+//! Tokenizers give each writing system its own ranges of token ids, with frequent tokens first. So the text so far
+//! predicts the next tokens in two ways: earlier tokens recur, and new tokens have ids close to other recently
+//! introduced tokens. A token outside the subset only costs a rejected draft, because the model verifies drafts against
+//! its whole vocabulary.
 //!
 //! A *page* is a run of consecutive token ids, and a *band* is a run of pages. The *tail* is the range of high ids that
 //! holds the rarer languages.
@@ -10,39 +11,40 @@
 #[cfg(test)]
 mod tests;
 
-/// Consecutive token ids in a page, the unit of selection. A threadgroup of Metal's matrix-vector product computes this
-/// many rows.
+/// Number of consecutive token ids in a page, the unit of selection. The value matches the number of rows that one
+/// threadgroup of Metal's matrix-vector kernel computes.
 const PAGE_TOKENS: u32 = 8;
 /// Size of the draft vocabulary in pages: 73,728 tokens, or 29.7 % of Qwen3.5's 248,320.
 const KEPT_PAGES: usize = 9216;
-/// Smaller vocabularies are not reduced. Qwen3-Next's 151,936 tokens would only be halved, and up to 8 % of a Chinese
-/// text would be missed, because its common Chinese tokens lie among the English ones.
+/// Minimum vocabulary size, in pages, for which a subset is used. Qwen3-Next's 151,936 tokens would only be halved, and
+/// the subset would miss up to 8 % of a Chinese text, because common Chinese and English token ids are interleaved.
 const MIN_PAGES: usize = 3 * KEPT_PAGES;
 /// This many pages at the end of the vocabulary are always kept: Qwen has its special and tool-call tokens there.
 const SPECIAL_PAGES: usize = 64;
 /// Only this many of a text's latest tokens are examined, which bounds the time of a selection.
 const WINDOW_TOKENS: usize = 32_768;
-/// Most pages that are kept because the text has used their tokens. The most recently used come first.
+/// Maximum number of pages that are selected because their tokens occur in the text. Recently used pages have priority.
 const MAX_USED_PAGES: usize = KEPT_PAGES / 2;
-/// Consecutive pages in a band. Pages that the text has not used are scored band by band.
+/// Number of consecutive pages in a band. Pages whose tokens do not occur in the text are selected in whole bands.
 const BAND_PAGES: usize = 128;
 /// Neighbouring bands on each side over which a band's score is smoothed.
 const SMOOTHING_BANDS: usize = 4;
-/// Age in tokens at which a used page's weight has decayed to a quarter, so that the selection soon follows a change of
-/// language.
+/// Number of tokens since a page's last use at which its contribution to its band's score has decayed to a quarter. The
+/// decay lets the selection follow a change of language quickly.
 const DECAY_TOKENS: f32 = 256.0;
 /// Prior score of the first band of token ids. The prior of later bands falls by Zipf's law.
 const PRIOR: f32 = 0.1;
-/// First page of the vocabulary's tail, where Qwen3.5 has the languages other than English and Chinese. Each is
-/// scattered over more pages than are kept, so a subset would miss 5 % or more of its tokens.
+/// First page of the vocabulary's tail, where Qwen3.5 has the tokens of languages other than English and Chinese. Each
+/// such language is scattered over more than `KEPT_PAGES` pages, so a subset would miss 5 % or more of its tokens.
 const TAIL_PAGE: usize = 2 * KEPT_PAGES;
-/// A text drafts from the whole vocabulary while this many of its [`RECENT_TOKENS`] are at or beyond `TAIL_PAGE`.
-/// Counting missed tokens instead would not tell those languages from Chinese or code.
+/// The whole vocabulary is used if at least this many of the text's last [`RECENT_TOKENS`] tokens are in the tail,
+/// which indicates one of the rarer languages. Counting the tokens that the subset missed would not distinguish those
+/// languages from Chinese or code.
 const MIN_TAIL_TOKENS: usize = 8;
 const RECENT_TOKENS: usize = 256;
 
-/// The subset of the output layer used for drafting, as pages of consecutive token ids. Page `p` starts at token `p *
-/// PAGE_TOKENS`.
+/// The subset of the output layer used for drafting, as pages of consecutive token ids. The first token id of a page is
+/// its index times `PAGE_TOKENS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DraftVocabulary {
     pages: Vec<u32>,
@@ -107,7 +109,7 @@ fn is_in_tail(tokens: impl Iterator<Item = u32>, count: usize) -> bool {
     pages.filter(|page| tail.contains(page)).count() >= MIN_TAIL_TOKENS
 }
 
-/// The vocabulary pages that these tokens use. Input and output both have the latest first.
+/// Lists the vocabulary pages that contain these tokens, most recently used first. `tokens` must be newest first.
 fn used_pages(tokens: impl Iterator<Item = u32>, count: usize) -> Vec<UsedPage> {
     let (mut uses, mut last_uses) = (vec![0; count], Vec::new());
     for (age, token) in tokens.enumerate() {
@@ -121,8 +123,8 @@ fn used_pages(tokens: impl Iterator<Item = u32>, count: usize) -> Vec<UsedPage> 
     last_uses.into_iter().map(used).collect()
 }
 
-/// All bands of token ids, the likeliest to contain the next unseen token first. As in Good-Turing estimation, rarely
-/// used pages are the evidence for unused ones.
+/// Ranks all bands by how likely they are to contain the next token that the text has not used yet, best first. As in
+/// Good-Turing estimation, pages used only rarely indicate where unseen tokens will fall.
 fn ranked_bands(used: &[UsedPage], count: usize) -> Vec<usize> {
     let bands = count.div_ceil(BAND_PAGES);
     let mut evidence = vec![0.0; bands];

@@ -1,48 +1,51 @@
 //! Decides whether to keep waiting for KV from other nodes, or to prefill locally.
 //!
-//! The KV comes from another node's cache, or from *stages*: other engines that each prefill a range of layers. A
-//! *tail* is a snapshot of the recurrent states and sliding windows at one position.
+//! The KV comes either from another node's prefix cache (the *source*), or from a pipelined prefill, in which other
+//! engines (the *stages*) each prefill a range of layers. A *state snapshot*, called a *tail* in identifiers, holds a
+//! model's recurrent states and sliding-window KV at one token position.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::kv_cache::BLOCK_TOKENS;
 
-/// Fewest missing tokens that are worth fetching from another node. Fewer are prefilled in the time that it takes to
-/// connect.
+/// Minimum number of uncached tokens for which KV is fetched from another node. Fewer tokens can be prefilled locally
+/// in the time that connecting takes.
 pub const MIN_FETCHED_TOKENS: u32 = BLOCK_TOKENS;
-/// Bounds of the wait for the source node's first reply. The wait covers the coordinator's permission, connecting, and
-/// one step of the source.
+/// Lower and upper bounds on the timeout for the source node's first reply. The timeout has to cover getting the
+/// coordinator's permission, connecting, and one forward pass on the source node.
 const MIN_OFFER_WAIT: Duration = Duration::from_secs(5);
 const MAX_OFFER_WAIT: Duration = Duration::from_secs(10);
-/// Time before the transfer rate is judged, so that the connection can reach its speed.
+/// Time after the source node's first reply during which a slow transfer is tolerated, so that the connection can ramp
+/// up.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// Time without a byte after which the source counts as lost.
+/// A fetch is abandoned after receiving no data for this long.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
-/// Tokens between the state snapshots (tails) that pipeline stages send, which bounds the work that a failure loses. It
-/// matches the interval of periodic checkpoints.
+/// Number of tokens between the state snapshots that pipeline stages send, which limits the work lost if a stage fails.
+/// The value matches the interval of the KV cache's periodic checkpoints.
 const STAGE_TAIL_INTERVAL: u32 = 8192;
-/// Time by which a pipelined prefill may always lag behind a local one, to allow for start-up, connecting and an
-/// interactive request on a stage's node.
+/// Fixed time by which a pipelined prefill may lag behind a local prefill. The allowance covers start-up, connecting,
+/// and an interactive request delaying one of the stages.
 const STAGE_GRACE: Duration = Duration::from_secs(15);
-/// A pipelined prefill may also lag by the prefill time of this many tokens, since a KV block passes through all stages
-/// before it arrives.
+/// In addition to `STAGE_GRACE`, a pipelined prefill may lag by the time needed to prefill this many tokens, since a KV
+/// block passes through all stages before it arrives.
 const STAGE_LAG_TOKENS: u32 = 8 * BLOCK_TOKENS;
 
 /// The progress of a KV fetch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchProgress {
-    /// Bytes that the source has announced; `None` before its first reply.
+    /// Size of the transfer in bytes, as announced by the source node; `None` before its first reply.
     pub offered: Option<u64>,
     pub received: u64,
     /// Time since the source's first reply.
     pub elapsed: Duration,
     /// Time since the last byte arrived, or since the request if none has.
     pub silence: Duration,
-    /// Time to prefill locally what the fetch would still provide. With recurrent states or sliding windows, that is
-    /// everything after the last received state snapshot.
+    /// Time needed to prefill the rest locally if the fetch were abandoned now. A model with recurrent states or
+    /// sliding windows would have to restart from the last state snapshot received.
     pub prefill: Duration,
-    /// Number of this engine's concurrent fetches. They share the link, as their prefills would share the device.
+    /// Number of fetches that this engine is running at once. They share the network link, but would also share the GPU
+    /// if prefilled locally, so the local prefill time is multiplied by this number.
     pub fetches: u32,
 }
 
@@ -59,8 +62,8 @@ impl FetchProgress {
     }
 }
 
-/// The ascending positions at which pipeline stages should send state snapshots, for a sequence that lacks these
-/// tokens. A model with recurrent states or sliding windows can resume only from a snapshot.
+/// Returns the token positions, ascending, at which pipeline stages should send state snapshots while prefilling the
+/// range `lacking`. A model with recurrent states or sliding windows can resume only from a snapshot.
 pub fn stage_ends(lacking: Range<u32>, needs_tail: bool, checkpoints: &[u32]) -> Vec<u32> {
     let periodic = (0..lacking.end).step_by(STAGE_TAIL_INTERVAL as usize);
     let mut ends: Vec<u32> = periodic.chain(checkpoints.iter().copied()).collect();
@@ -73,13 +76,14 @@ pub fn stage_ends(lacking: Range<u32>, needs_tail: bool, checkpoints: &[u32]) ->
 
 /// Deadline for the next KV block of a pipelined prefill. When it passes, this engine prefills locally.
 ///
-/// Each block extends the deadline by its local prefill time (`prefill_time`), so a pipeline that is slower than one
-/// engine runs out of time. The accumulated slack is capped, so that a stall late in a long prompt is noticed too.
+/// Each block extends the deadline by the time that prefilling it locally would take (`prefill_time`), so a pipeline
+/// that is slower than this engine alone eventually misses the deadline. The accumulated slack is capped, so that a
+/// stall late in a long prompt is noticed too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StageDeadline {
     began: Duration,
-    /// The deadline; `None` until the first block, since an engine that has just loaded the model is still measuring
-    /// its speed.
+    /// The deadline; `None` until the first block arrives. Until then it is recomputed on every check, since an engine
+    /// that has just loaded the model is still measuring its prefill speed.
     at: Option<Duration>,
     /// Position up to which KV blocks have arrived.
     arrived: u32,
@@ -91,7 +95,8 @@ impl StageDeadline {
         Self { began: now, at: None, arrived: lacking.start, end: lacking.end }
     }
 
-    /// Extends the deadline for the KV block that ends at `arrived`. A local prefill would have to start at `reached`.
+    /// Extends the deadline after receiving the KV block that ends at position `arrived`. `reached` is the position
+    /// from which a local prefill would resume if the pipeline were abandoned.
     pub fn note_block(
         &mut self,
         arrived: u32,

@@ -8,14 +8,14 @@ use pomona_common::vision::{MIN_IMAGE_TOKENS, is_image_id};
 pub struct ImageSpan {
     pub start: u32,
     pub end: u32,
-    /// No step, checkpoint or reused prefix may end between `start` and this position. It equals `end` if the image's
-    /// tokens attend to each other bidirectionally.
+    /// End of the range from `start` that must not be split: no prefill chunk, checkpoint or reused prefix may end
+    /// inside it. Equals `end` if the image's tokens attend to each other bidirectionally.
     pub unsplit_end: u32,
 }
 
 impl ImageSpan {
-    /// Makes the image's first token ids unsplittable. They encode its hash, and fewer of them could not tell two
-    /// images apart.
+    /// Builds the span of an image, marking its first `MIN_IMAGE_TOKENS` placeholder ids as unsplittable. Those ids
+    /// encode the image's hash, so a cached prefix with only some of them could match a different image.
     pub(crate) fn of(image: &PromptImage, prompt: &[u32]) -> Self {
         let is_id = |at: &u32| prompt.get(*at as usize).is_some_and(|token| is_image_id(*token));
         let mut ids = (image.start..image.end.min(prompt.len() as u32)).filter(is_id);

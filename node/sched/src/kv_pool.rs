@@ -1,5 +1,5 @@
-//! Allocates KV rows within slabs, the arrays that hold one or more rows. The pool only does the accounting: the engine
-//! owns the memory, and executes the pool's [`KvOp`]s in order.
+//! Allocates KV *rows* (one contiguous KV buffer per sequence) within *slabs*, the arrays that hold one or more rows.
+//! The pool only does the accounting: the engine owns the memory, and executes the pool's [`KvOp`]s in order.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,18 @@ use crate::row_cost::RowCost;
 
 /// Identifies a KV row, the KV buffer of one sequence. Never reused within one engine.
 pub(crate) type RowId = u64;
-/// Identifies a checkpoint of recurrent states and sliding windows. Never reused within one engine.
+/// Identifies a checkpoint: a snapshot of a sequence's recurrent states and sliding-window KV, from which a later
+/// prompt can resume. Never reused within one engine.
 pub type CheckpointId = u64;
 
 /// Identifies a slab: the arrays that hold one or more KV rows of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlabId {
-    /// The running rows with this capacity, whose attention is computed in one batch.
+    /// A slab shared by running sequences whose rows have this capacity in tokens, so that their attention is batched.
     Shared(u32),
-    /// Running short rows with recurrent states that run in the same steps. The id is that of the first row.
+    /// A slab shared by short sequences of a recurrent model that run in the same steps. Named after its first row.
     Group(RowId),
-    /// A slab for a single long or cached row.
+    /// A slab that holds a single row: a long sequence, or an entry of the prefix cache.
     Own(RowId),
 }
 
@@ -55,7 +56,7 @@ pub enum KvOp {
         to: KvSlot,
         tokens: u32,
     },
-    /// Snapshot a row's recurrent states, and its sliding windows before `position`.
+    /// Snapshot a row's recurrent states, and the sliding-window KV of the tokens just before `position`.
     SaveCheckpoint {
         id: CheckpointId,
         from: KvSlot,
@@ -134,14 +135,15 @@ impl KvPool {
         KvSlot { slab: id, capacity: slab.capacity, row: slab.used.len() as u32 - 1 }
     }
 
-    /// Accounts for a row that the engine allocates by itself, so no `KvOp` is emitted.
+    /// Records a row whose memory the engine allocates on its own, so no `KvOp` is emitted.
     pub(crate) fn book(&mut self, model: &ModelName, row: RowId, capacity: u32, cost: RowCost) -> KvSlot {
         self.resize(model, SlabId::Own(row), 1, capacity, cost);
         self.ops.pop();
         self.occupy(model, SlabId::Own(row), row)
     }
 
-    /// Frees a row. To keep a shared slab compact, its last row moves into the gap, and is returned.
+    /// Frees a row. To keep a shared slab compact, the slab's last row is moved into the gap. Returns the id of the
+    /// moved row, if any.
     pub(crate) fn vacate(&mut self, model: &ModelName, slot: KvSlot) -> Option<RowId> {
         let key = (model.clone(), slot.slab);
         if matches!(slot.slab, SlabId::Own(_)) {
@@ -207,8 +209,8 @@ impl KvPool {
         }
     }
 
-    /// Drops the slabs and pending operations of a model whose rows are gone. No `KvOp` is emitted, since the engine
-    /// frees the model's memory as a whole.
+    /// Drops a model's slabs and pending operations, after all its rows have been freed. No `KvOp` is emitted, since
+    /// the engine frees the model's memory as a whole.
     pub(crate) fn remove_model(&mut self, model: &ModelName) {
         for (_, slab) in self.slabs.extract_if(.., |(owner, _), _| owner == model) {
             self.allocated -= u64::from(slab.rows) * slab.row_bytes;

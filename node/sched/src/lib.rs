@@ -20,12 +20,13 @@
 //! | row | The contiguous KV buffer of one sequence, and that sequence's entry in a step. |
 //! | pace | A duty cycle: the share of time for which work runs. The pauses between its turns are *rests*. |
 //!
-//! **Slices.** A step without interactive decodes may be interrupted between two layers. It can therefore carry a
-//! prefill chunk of an efficient size: the engine stops after a slice, and more urgent steps run first
-//! ([`Scheduler::interrupt`]). That includes long interactive prompts, those with more than half a chunk left. Chunks
-//! are sized so that one layer fits in a slice ([`Scheduler::note_layer`]), though interactive chunks may exceed it on
-//! slow processors. On a GPU, a layer of a lone interactive prompt may take four or eight slices
-//! ([`PrefillCost::idle_slices`]), unless an editor request has competed with another request within the last minute.
+//! **Slices.** A step without interactive decodes may be interrupted between two layers: the engine stops after a
+//! slice, and more urgent steps run first ([`Scheduler::interrupt`]). Such a step can therefore carry a prefill chunk
+//! of an efficient size. This also applies to *long* interactive prompts, meaning prompts with more than half a chunk
+//! left. Chunks are sized so that one layer fits in a slice ([`Scheduler::note_layer`]), though interactive chunks may
+//! exceed a slice on slow processors. On a GPU, when an interactive prompt runs alone, one layer may take four or eight
+//! slices ([`PrefillCost::idle_slices`]), unless an editor request has competed with another request within the last
+//! minute.
 //!
 //! Mixture-of-experts layers need larger chunks than that, while attention score matrices allow only small ones. The
 //! attention of such a chunk is split into parts that fit the time and memory ([`Scheduler::attention_part`]), and a
@@ -36,21 +37,24 @@
 //! still join every step of editor requests on the same model. Editor requests go to the head of the queue, and have
 //! reserved slots.
 //!
-//! **Bursts.** Without an editor, `n` long prompts get `2n²` slices between two decode steps, for at most 750 ms.
+//! **Bursts.** While no editor is active, `n` long prompts together may run for `2n²` slices, but at most 750 ms,
+//! between two decode steps.
 //!
-//! **Pace.** Batch, and separately unmarked requests, may be limited to a share of the time ([`Scheduler::set_pace`],
+//! **Pace.** Batch work and unmarked requests can each be limited to a share of the time ([`Scheduler::set_pace`],
 //! [`Scheduler::set_agent_pace`]). An editor request ends any rest.
 //!
-//! **Latency bounds.** A short interactive request that finds a free slot and memory starts its prefill after at most
-//! the running slice or short interactive step. A long prompt also waits for the interrupted long-prompt step. A slice
-//! ends with a layer or a part of one, so the second request on an otherwise idle GPU may wait that long. A prompt
-//! whose row does not fit waits for running sequences to end, a long one for up to an hour.
+//! **Latency bounds.** A short interactive request that finds a free slot and memory waits at most for the current
+//! slice or short interactive step before its prefill starts. A long prompt also waits for any interrupted step of
+//! other long prompts. A slice can end only after a layer or a part of a layer, so the second request on an otherwise
+//! idle GPU may wait for a whole layer. A prompt whose row does not fit in memory waits for running sequences to end; a
+//! long prompt waits for up to an hour.
 //!
-//! Among long prompts, the one with the fewest tokens left goes first, but none is overtaken by more tokens than it has
-//! left itself. Steps that produce first tokens overtake others at most four times in a row. Between two tokens of an
-//! interactive sequence lie at most one chunk of short prompts, two slices of long ones (more in a burst), one slice of
-//! each less urgent class, and the steps of other models in their turn. Less urgent classes get the share of turns that
-//! their knobs set. Property tests check these bounds. Loading part of a model adds to them; see the engine.
+//! Among long prompts, the prompt with the fewest tokens left goes first, but no prompt is overtaken by more tokens
+//! than it has left itself. Steps that produce first tokens overtake others at most four times in a row. The gap
+//! between two tokens of an interactive sequence is at most one chunk of short prompts, two slices of long prompts
+//! (more in a burst), one slice of each less urgent class, and the steps of other models in their turn. Less urgent
+//! classes get the share of turns that their knobs set. Property tests check these bounds. Loading part of a model adds
+//! to the delays; see the engine.
 //!
 //! **Admission** reserves a row for the prompt and the next 1,024 tokens. A sequence that fills its row is cached, and
 //! continues in a larger row before anything else is admitted. Batch sequences are preempted when a more urgent class

@@ -3,22 +3,22 @@
 
 use pomona_common::vision::is_image_id;
 
-/// Lengths of the indexed n-grams. The longer ones distinguish the many occurrences of a common phrase.
+/// Lengths of the indexed n-grams. The longer n-grams help to choose among the many occurrences of a common phrase.
 const ORDERS: [usize; 3] = [3, 6, 12];
-/// Matches of this length or more are treated alike.
+/// Matches of at least this many tokens are all treated as equally reliable.
 const LONG_MATCH: usize = 32;
 /// Prior probability that a match continues for one more token, for match lengths of 3, 4 to 7, 8 to 15, 16 to 31, and
 /// more.
 const FIRST_CHANCES: [f64; 5] = [0.3, 0.55, 0.8, 0.9, 0.96];
-/// Tokens over which the continuation probability of the shortest matches is averaged. It doubles for each longer class
-/// of matches.
+/// Number of tokens in the moving average of the probability that a match continues, for the shortest matches. The
+/// number doubles with each longer range of match lengths in `FIRST_CHANCES`.
 const CHANCE_MEMORY: u32 = 8;
-/// Hash table slots per token. The next two constants bound the table to between 256 KiB and 4 MiB. A collision only
+/// Hash table slots per token. `MIN_SLOTS` and `MAX_SLOTS` keep the table between 256 KiB and 4 MiB. A collision only
 /// loses a match.
 const SLOTS_PER_TOKEN: usize = 8;
 const MIN_SLOTS: usize = 1 << 16;
 const MAX_SLOTS: usize = 1 << 20;
-/// Most generated tokens that the table is sized for.
+/// Maximum number of output tokens to allow for when sizing the hash table.
 const MAX_EXPECTED_TOKENS: usize = 8192;
 /// 2⁶⁴ divided by the golden ratio, for multiplicative hashing.
 const HASH_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
@@ -39,8 +39,8 @@ pub(crate) struct Lookup {
     /// Number of tokens that are indexed.
     indexed: usize,
     current: Option<Match>,
-    /// Probability that a match continues, by match length. Updated on every token, drafted or not, so that output
-    /// which starts to copy earlier text is noticed at no cost.
+    /// Probability that a match continues for one more token, by match length. Updated on every token, even without
+    /// drafting, to detect cheaply when the output starts to copy earlier text.
     chances: [f64; FIRST_CHANCES.len()],
 }
 
@@ -82,8 +82,8 @@ impl Lookup {
             *chance += (f64::from(u8::from(continues)) - *chance) / f64::from(CHANCE_MEMORY << kind);
             self.current = continues.then_some(Match { next: next + 1, len: len + 1 });
         }
-        // If two of the new n-grams collide, the second finds the position that the first just wrote. The filter skips
-        // it.
+        // Skip matches at the very end of the text. They arise when two of the new n-grams hash to the same slot, so
+        // that the second reads the position that the first just wrote.
         for next in self.index(tokens).into_iter().filter(|next| *next < tokens.len()) {
             let pairs = tokens[..next].iter().rev().zip(tokens.iter().rev());
             let len = pairs.take(LONG_MATCH).take_while(|(a, b)| a == b).count();
@@ -93,7 +93,7 @@ impl Lookup {
         }
     }
 
-    /// Inserts the n-grams that end these tokens, and returns the previous contents of their hash slots.
+    /// Inserts the n-grams at the end of `tokens` into the hash table, and returns the positions that they overwrite.
     fn index(&mut self, tokens: &[u32]) -> [usize; ORDERS.len()] {
         let mut earlier = [0; ORDERS.len()];
         for (order, earlier) in ORDERS.into_iter().zip(&mut earlier) {
@@ -126,7 +126,7 @@ impl Lookup {
 
     /// Drafts up to `depth` tokens, stopping before an image. Empty without a match.
     pub(crate) fn draft(&self, tokens: &[u32], depth: u32) -> Vec<u32> {
-        // A match that runs into the end of the text is periodic, so its continuation is repeated.
+        // If the tokens after the earlier occurrence run out, the text is repeating itself, so cycle through them.
         let following = self.current.map_or(&[][..], |found| &tokens[found.next..]);
         let drafts = following.iter().copied().cycle().take(depth as usize);
         drafts.take_while(|token| !is_image_id(*token)).collect()

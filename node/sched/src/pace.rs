@@ -1,5 +1,6 @@
-//! Limits batch work, or agents' requests, to a duty cycle (*pace*) that keeps the machine cool. After each *turn* of
-//! that work, a step or a time slice, the machine *rests* for a proportional time. More urgent work is not affected.
+//! Limits batch work, or agents' requests, to a duty cycle (*pace*) that keeps the machine cool. After each *turn* (a
+//! forward pass or a time slice of one), the limited work pauses (*rests*) for a proportional time. More urgent work is
+//! not affected.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use std::time::Duration;
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest pause between two steps, so that the watchdog does not consider the engine hung.
 const MAX_REST: Duration = Duration::from_secs(20);
-/// Most lateness of a step that a shorter next pause makes up for. It covers timer jitter, or one time slice of other
-/// work.
+/// If a step starts late, the next pause is shortened by the delay, up to this maximum. The value covers timer jitter,
+/// or one time slice of other work.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone)]
@@ -19,7 +20,7 @@ pub(crate) struct DutyCycle {
     turn: Option<Duration>,
     /// End time and duration of the last step or time slice.
     ended: (Duration, Duration),
-    /// Time by which the last step began late. The pause after it is shorter by as much.
+    /// Time by which the last step started late. The following pause is shortened by the same amount.
     delay: Duration,
 }
 
@@ -38,10 +39,11 @@ impl DutyCycle {
         self.percent < 100
     }
 
-    /// Percentage of batch slots that admit new sequences at this duty cycle. With all slots in use, pauses would slow
-    /// every sequence down, and leave them far from done when the user needs the machine. But one step of eight
-    /// sequences takes less energy than two of four, so the slots shrink only half as much as the duty cycle. They are
-    /// also capped at twice the duty cycle, so that few requests wait on a nearly paused machine, and none at 0.
+    /// Percentage of the batch slots (concurrent batch sequences) that may be filled at this duty cycle. With all slots
+    /// in use, the pauses would slow every sequence down, and leave many unfinished when the user needs the machine.
+    /// But larger batches use less energy per token, so the slots shrink only half as much as the duty cycle. The
+    /// result is also capped at twice the duty cycle, so that a nearly paused machine admits few requests, and a paused
+    /// one none.
     pub(crate) fn slots(&self) -> u32 {
         u32::midpoint(100, self.percent).min(2 * self.percent)
     }
@@ -50,20 +52,22 @@ impl DutyCycle {
         self.turn = Some(now);
     }
 
-    /// Like `begin`, but makes up for a pause that lasted too long, so that the work gets its full share of time.
+    /// Starts timing a step, like `begin`. If the preceding pause lasted too long, also shortens the next pause, so
+    /// that the work gets its full share of time.
     pub(crate) fn begin_owed(&mut self, now: Duration) {
         self.delay = now.saturating_sub(self.rest_end()).min(MAX_DELAY);
         self.begin(now);
     }
 
-    /// Ends the timing of the current step or time slice, when the engine asks for the next one.
+    /// Stops timing the current step or time slice. Called when the engine asks for more work.
     pub(crate) fn end(&mut self, now: Duration) {
         if let Some(began) = self.turn.take() {
             self.ended = (now, now.saturating_sub(began));
         }
     }
 
-    /// End of the current pause, if any. It follows the current duty cycle, even if that changed during the pause.
+    /// The time at which the current pause ends; `None` if the work may run now. Computed from the current duty cycle,
+    /// even if that changed during the pause.
     pub(crate) fn rest(&self, now: Duration) -> Option<Duration> {
         if self.percent == 0 {
             return Some(now + PAUSED_POLL_INTERVAL);

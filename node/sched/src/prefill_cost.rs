@@ -1,6 +1,7 @@
-//! Models the time and scratch memory of prefill, from the length of a chunk and its context.
+//! Estimates the time and the scratch memory (for temporary arrays) that prefilling a chunk takes, from the chunk's
+//! length and its context length.
 
-/// Smallest prefill chunk. With fewer tokens a matrix product is hardly faster.
+/// Minimum number of tokens in a prefill chunk. A matrix product with fewer tokens is hardly any faster.
 pub(crate) const MIN_CHUNK_TOKENS: u32 = 16;
 
 /// Cost of prefill on one model and back end.
@@ -17,7 +18,7 @@ pub struct PrefillCost {
     /// Temporary bytes of a layer for each token of context, up to [`PrefillCost::max_context_bytes`]; 0 unless KV is
     /// quantised.
     pub context_bytes: u64,
-    /// Time slices that one layer may take while a single sequence has the engine to itself.
+    /// Number of scheduler time slices that computing one layer may take when only one sequence is running.
     pub idle_slices: u32,
     /// Whether the device can compute one time slice's work while the engine builds the next.
     pub overlaps_slices: bool,
@@ -45,7 +46,8 @@ impl Default for PrefillCost {
 }
 
 impl PrefillCost {
-    /// Most of the `scratch` bytes that dequantised KV may take: half of one layer's share, which is itself half.
+    /// Maximum number of bytes that dequantised KV may take: a quarter of `scratch`. One layer may use half of the
+    /// scratch memory, and dequantised KV may use half of that.
     pub fn max_context_bytes(scratch: u64) -> u64 {
         scratch / 4
     }
@@ -55,8 +57,8 @@ impl PrefillCost {
         Self::max_context_bytes(scratch).min(self.context_bytes * keys)
     }
 
-    /// The largest chunk, up to `most` tokens, whose temporary arrays fit in half of the `scratch` bytes. The other
-    /// half is for the next layer, which allocates before they are freed.
+    /// The largest chunk, up to `most` tokens, for which one layer's temporary arrays fit in half of the `scratch`
+    /// bytes. The other half is for the next layer, whose arrays are allocated before this layer's arrays are freed.
     pub fn within_memory(self, context: u32, most: u32, scratch: u64) -> u32 {
         let keys = u64::from(context) + u64::from(most);
         let token = self.token_bytes + self.pair_bytes * keys;
@@ -64,8 +66,9 @@ impl PrefillCost {
         most.min(round_down((scratch / 2 - dequantized) / token.max(1)))
     }
 
-    /// The largest chunk that fits in memory if its attention runs [in parts](Self::part_within_memory), so that the
-    /// context length does not bound it. In an attention layer, half of the memory is left for one part's scores.
+    /// The largest chunk that fits in memory if attention is computed for [a few queries at a
+    /// time](Self::part_within_memory), so that the attention scores do not limit the chunk. Half of an attention
+    /// layer's memory is reserved for the scores of one such group of queries.
     pub fn within_memory_in_parts(self, context: u32, most: u32, scratch: u64) -> u32 {
         let keys = u64::from(context) + u64::from(most);
         let spare = scratch / 2 - self.dequantized_bytes(keys, scratch);
@@ -75,7 +78,8 @@ impl PrefillCost {
         in_parts.max(self.within_memory(context, most, scratch))
     }
 
-    /// Most queries whose attention scores fit in memory beside the other arrays of a step with this many `tokens`.
+    /// Maximum number of queries whose attention scores fit in memory at once, next to the other temporary arrays of a
+    /// step with this many `tokens`.
     pub fn part_within_memory(self, context: u32, tokens: u32, scratch: u64) -> u32 {
         let keys = u64::from(context) + u64::from(tokens);
         let of_tokens = u64::from(tokens) * (self.token_bytes - self.recurrent_bytes);
@@ -83,8 +87,8 @@ impl PrefillCost {
         spare.checked_div(self.pair_bytes * keys).map_or(u32::MAX, round_down)
     }
 
-    /// Shortens a prefill chunk so that it fills whole matrix tiles together with `answers` decode tokens. At least
-    /// half of the chunk remains.
+    /// Shortens a prefill chunk to make room for `answers` decode tokens in the same step, so that the total stays a
+    /// multiple of `tile_rows`. The chunk is never shortened by more than half.
     pub(crate) fn beside_answers(self, chunk: u32, answers: u32) -> u32 {
         let given_up = [answers, answers % self.tile_rows].into_iter().find(|rows| *rows <= chunk / 2);
         chunk - given_up.filter(|_| self.tile_rows > 1).unwrap_or(0)

@@ -6,8 +6,8 @@
 
 use pomona_common::limits::{LOOP_CYCLE_TOKENS, LOOP_TOKENS};
 
-/// Detects loops in one sequence's output. Each token costs one vectorised comparison with the [`LOOP_CYCLE_TOKENS`]
-/// before it.
+/// Detects loops in one sequence's output. Each new token is compared, in one vectorised pass, with the preceding
+/// [`LOOP_CYCLE_TOKENS`] tokens.
 #[derive(Debug, Clone)]
 pub struct LoopGuard {
     threshold: usize,
@@ -28,8 +28,8 @@ impl LoopGuard {
         Self { threshold, runs: vec![0; max_cycle], seen: 0 }
     }
 
-    /// Returns the length of the shortest cycle in which `answer` loops, if any. `answer` must extend that of the
-    /// previous call.
+    /// Returns the length of the shortest cycle that the generated output `answer` is repeating, if any. Each call must
+    /// pass the same output as before, with any new tokens appended.
     pub fn cycle(&mut self, answer: &[u32]) -> Option<u32> {
         let max_cycle = self.runs.len();
         // Only the last `threshold` tokens matter, so the earlier output of a resumed sequence is skipped.

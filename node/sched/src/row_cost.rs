@@ -1,4 +1,5 @@
-//! The memory that one sequence takes, with full attention, sliding windows and recurrent states.
+//! Computes the size of one sequence's KV buffer (its *row*), for layers with full attention, sliding windows or
+//! recurrent states.
 
 /// The capacity of a KV row is a multiple of this many tokens, so that array shapes repeat. cuDNN's decode attention
 /// requires it too.
@@ -9,8 +10,8 @@ pub(crate) const CAPACITY_STEP: u32 = 256;
 pub struct RowCost {
     /// Bytes that each token adds.
     pub token: u64,
-    /// Bytes of the fixed-size recurrent states. They are valid for one position only, so a row with them cannot be
-    /// truncated.
+    /// Bytes of the fixed-size recurrent states. These states are valid only at the latest token position, so a
+    /// sequence that has them cannot be truncated to a shorter prefix.
     pub state: u64,
     /// Cost of sliding-window layers.
     pub window: Option<WindowCost>,
@@ -40,7 +41,7 @@ impl RowCost {
         (tokens * self.token).max(tokens) + self.window.map_or(0, in_window) + self.state
     }
 
-    /// Bytes of a checkpoint at this position: the recurrent states, and one sliding window.
+    /// Bytes of a checkpoint at this token position: a snapshot of the recurrent states and the sliding-window KV.
     pub fn checkpoint(self, position: u32) -> u64 {
         let in_window = |window: WindowCost| u64::from(position.min(window.tokens)) * window.token;
         self.state + self.window.map_or(0, in_window)
@@ -56,7 +57,8 @@ impl RowCost {
         self.state == 0 && self.window.is_none_or(|window| tokens <= window.room)
     }
 
-    /// Most tokens whose KV fits in `bytes`, rounded down to a valid capacity; 0 if nothing fits.
+    /// Maximum number of tokens whose KV fits in `bytes`, rounded down to a multiple of `CAPACITY_STEP`; 0 if nothing
+    /// fits.
     pub(crate) fn longest(self, bytes: u64) -> u32 {
         let (mut fitting, mut beyond) = (0, u32::MAX / CAPACITY_STEP);
         while beyond - fitting > 1 {
@@ -69,7 +71,8 @@ impl RowCost {
         fitting * CAPACITY_STEP
     }
 
-    /// Most tokens that one step may append without overwriting a sliding window that it still reads.
+    /// Maximum number of tokens that one step may append to the sliding-window ring buffer without overwriting KV that
+    /// the same step still has to read.
     pub fn step(self) -> u32 {
         let spare = |window: WindowCost| window.room - window.tokens.min(window.room);
         self.window.map_or(u32::MAX, spare)

@@ -20,32 +20,33 @@ pub struct NewSequence {
     pub id: SequenceId,
     pub model: ModelName,
     pub class: Class,
-    /// Whether the request named no class and is interactive only by default, like most agents' requests.
+    /// Whether the request specified no priority class and so defaulted to interactive, as most agents' requests do.
     pub is_unmarked: bool,
     /// The prompt, followed by any output that was already generated on another node.
     pub tokens: Vec<u32>,
-    /// Most tokens to generate.
+    /// Maximum number of tokens to generate.
     pub max_new: u32,
-    /// Whether the sequence failed over from a lost node, so that its client has part of the output. It goes first in
-    /// its class, and may wait for as long as a request may take.
+    /// Whether the sequence failed over from a lost node, so that its client already has part of the output. Such a
+    /// sequence is queued first in its class, and is exempt from the usual queue timeout.
     pub begun: bool,
     pub claim: QueueClaim,
     pub caching: Caching,
 }
 
-/// Head start in the queue for batch requests with a mostly cached prompt: no user waits for batch, and the cached part
-/// may be evicted before the request's turn. SGLang orders by the longest cached prefix, without a bound (Zheng et al.,
-/// "SGLang", 2024, section 3). In the simulated day (`sim day`, 70 % load) this completes 2 % more requests; a head
-/// start of one minute gains nothing.
+/// Batch requests with a mostly cached prompt are queued as if they had arrived this much earlier, because the cached
+/// prefix might otherwise be evicted before they run, and no user waits for batch results. SGLang orders by the longest
+/// cached prefix, without a bound (Zheng et al., "SGLang", 2024, section 3). In the simulator (`sim day`, 70 % load)
+/// this completes 2 % more requests; a head start of one minute gains nothing.
 const HEAD_START: Duration = Duration::from_secs(300);
-/// The head start is at most the queue timeout divided by this, so that overtaken requests do not time out.
+/// Caps `HEAD_START` at the queue timeout divided by this number, so that overtaken requests do not time out.
 const HEAD_START_DIVISOR: u32 = 4;
-/// Least number of cached tokens for a head start.
+/// Minimum number of cached prompt tokens for a batch request to get `HEAD_START` in the queue.
 const HEAD_START_MIN_TOKENS: u32 = 256;
 /// Queue key of sequences that resume their generation. It sorts before all arrival times.
 pub(crate) const RESUMED_QUEUE_KEY: Duration = Duration::ZERO;
 const MIN_ARRIVAL_QUEUE_KEY: Duration = Duration::from_nanos(1);
-/// Output tokens for which KV is reserved at admission. A sequence that fills its KV row gets a larger one.
+/// Number of output tokens for which KV memory is reserved at admission. A sequence that fills its KV buffer (row) is
+/// moved to a larger buffer.
 pub(crate) const RESERVE_AHEAD_TOKENS: u32 = 1024;
 
 impl NewSequence {
@@ -53,8 +54,9 @@ impl NewSequence {
         is_editors(self.class, self.is_unmarked, &self.caching)
     }
 
-    /// Queue key of a sequence that arrives `now`; the lowest key of a class goes first. `wait` is the class's queue
-    /// timeout, and `cached` the number of prompt tokens in the prefix cache.
+    /// Computes the sort key in the queue for a sequence that arrives `now`. Within a priority class, the lowest key is
+    /// admitted first. `wait` is the class's queue timeout, and `cached` is the number of prompt tokens in the prefix
+    /// cache.
     pub(crate) fn queue_key(&self, now: Duration, wait: Duration, cached: u32) -> Duration {
         let is_mostly_cached = cached >= HEAD_START_MIN_TOKENS && 2 * cached as usize >= self.tokens.len();
         let head_start = HEAD_START.min(wait / HEAD_START_DIVISOR);
@@ -75,7 +77,7 @@ fn is_editors(class: Class, is_unmarked: bool, caching: &Caching) -> bool {
 pub enum Phase {
     /// Queued, without a slot.
     Waiting,
-    /// Admitted, and prefilling its known tokens.
+    /// Admitted, and prefilling the prompt (and any output generated before a preemption).
     Prefill {
         /// Tokens in the KV cache.
         done: u32,
@@ -89,7 +91,7 @@ pub enum Phase {
 pub(crate) struct Stage {
     /// KV cost of the stage's layers.
     pub(crate) cost: RowCost,
-    /// Position up to which the stage may prefill so far.
+    /// Token position up to which the engine currently allows this stage to prefill.
     pub(crate) limit: u32,
 }
 
@@ -108,16 +110,17 @@ pub(crate) struct Sequence {
     pub(crate) row: Option<RowId>,
     /// Whether the sequence's KV enters the prefix cache when it ends.
     pub(crate) keeps_row: bool,
-    /// Whether the engine has already fed the last known token, in a decode step that it queued ahead (pipelined).
+    /// Whether the last token is already being processed, in a decode step that the engine queued on the device before
+    /// the previous step had finished.
     pub(crate) is_ahead: bool,
     /// Whether the engine is restoring the sequence's KV from disk or from another node.
     pub(crate) is_restoring: bool,
     /// Whether the sequence is queued for lack of KV memory.
     pub(crate) is_blocked: bool,
-    /// Whether fair sharing has given another caller the memory that this sequence waited for. That may happen only
-    /// once, to prevent starvation.
+    /// Whether memory that this sequence was waiting for has been given to another client, for fairness. This may
+    /// happen only once per sequence, to prevent starvation.
     pub(crate) has_yielded_memory: bool,
-    /// The sequence waiting for memory that this one overtook at admission.
+    /// The earlier sequence, blocked on memory, that this sequence was admitted ahead of.
     pub(crate) overtook: Option<SequenceId>,
     /// Number of tokens that the sequence may still generate.
     pub(crate) left: u32,
@@ -131,9 +134,11 @@ pub(crate) struct Sequence {
     pub(crate) expires: Duration,
     /// Serial number of the sequence's latest admission; 0 before the first.
     pub(crate) admitted: u64,
-    /// Tokens of other long prompts that were prefilled while this admitted one waited.
+    /// Number of tokens of other long prompts that were prefilled while this sequence was admitted but not scheduled.
+    /// Used for ageing, so that shorter prompts cannot starve this sequence.
     pub(crate) passed: u32,
-    /// Positions at which a prefill chunk has to end, so that a checkpoint can be taken.
+    /// Token positions at which a prefill chunk has to end, so that the model's recurrent states and sliding windows
+    /// can be checkpointed there.
     pub(crate) cuts: Vec<Cut>,
     /// Index of the first image that is not encoded yet.
     pub(crate) ready_images: usize,
@@ -147,7 +152,7 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
-    /// Creates a sequence that enters the queue `now`. It must have fewer tokens than the `context` of its model.
+    /// Creates a sequence that enters the queue `now`. The prompt must be shorter than the model's `context` length.
     pub(crate) fn waiting(
         new: NewSequence,
         context: u32,
@@ -192,7 +197,7 @@ impl Sequence {
         self.tokens.len() as u32
     }
 
-    /// Returns a preempted sequence to the queue, ahead of new arrivals, even those with a head start.
+    /// Requeues a preempted sequence ahead of all new arrivals, including arrivals that get `HEAD_START`.
     pub(crate) fn requeue(&mut self, now: Duration) {
         self.phase = Phase::Waiting;
         self.queued = now;
@@ -202,7 +207,7 @@ impl Sequence {
         self.queue_key = self.queue_key.min(before_others);
     }
 
-    /// Returns a sequence that needs another KV row to the very front of the queue.
+    /// Requeues the sequence at the very front, so that it can be admitted again with a different KV row.
     pub(crate) fn requeue_first(&mut self, now: Duration) {
         self.requeue(now);
         self.queue_key = RESUMED_QUEUE_KEY;
@@ -221,15 +226,15 @@ impl Sequence {
         }
     }
 
-    /// Number of tokens that one step may prefill after the first `done`: up to the next checkpoint, or the prompt's
-    /// end.
+    /// Maximum number of tokens that the next chunk may prefill when `done` tokens are already prefilled. The chunk
+    /// must stop at the next checkpoint position, or at the end of the prompt.
     pub(crate) fn readable(&self, done: u32) -> u32 {
         let cuts = self.cuts.iter().map(|cut| cut.position);
         cuts.filter(|cut| *cut > done).fold(self.known(), u32::min) - done
     }
 
-    /// Number of tokens after the first `done` that are ready for prefill: up to the first unencoded image, or the
-    /// limit of a pipeline stage.
+    /// Number of tokens that can be prefilled now, when `done` tokens are already prefilled. Prefill must stop at the
+    /// first image that is not encoded yet, or at a pipeline stage's `limit`.
     pub(crate) fn ready_tokens(&self, done: u32) -> u32 {
         if let Some(stage) = self.stage {
             return stage.limit.min(self.known()).saturating_sub(done);
@@ -245,13 +250,14 @@ impl Sequence {
         last.is_some_and(|(done, image)| done < image.end)
     }
 
-    /// Whether the prefill is waiting for restored KV, for an image to be encoded, or at the limit of a pipeline stage.
+    /// Whether the prefill cannot advance: it is waiting for KV to be restored, for an image to be encoded, or for a
+    /// pipeline stage's `limit` to be raised.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_restoring || self.prefilled().is_some_and(|done| self.ready_tokens(done) == 0)
     }
 
-    /// Adjusts a chunk of `len` tokens after `done` so that it splits no image. The chunk ends before such an image, or
-    /// grows if it begins with that image.
+    /// Adjusts the length of a chunk that starts at position `done`, so that the chunk does not split an image. The
+    /// chunk is cut short before the image, or is extended if it starts with the image.
     pub(crate) fn step_len(&self, done: u32, len: u32) -> u32 {
         match split_by(&self.caching.images, done + len) {
             None => len,

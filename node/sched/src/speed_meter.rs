@@ -1,6 +1,7 @@
-//! Measures how fast this machine runs a model, for routing between machines. To be comparable, it uses only steps that
-//! would be alike for any request: pure prefill steps, and decode steps of a single sequence without n-gram drafts. A
-//! batch job has few of either, so mixed steps that are mostly prefill stand in until a pure prefill is measured.
+//! Measures how fast this machine runs a model, so that the router can compare machines. To keep the results
+//! independent of the workload, only two kinds of step are timed: pure prefill steps, and decode steps of a single
+//! sequence without n-gram drafts. A batch job has few of either, so mixed steps that are mostly prefill are used until
+//! a pure prefill step has been measured. A *sample* is the measured duration of one step.
 
 use std::time::Duration;
 
@@ -12,22 +13,24 @@ use crate::step::{RowWork, Step};
 
 /// Seconds of work that a moving average covers.
 const MEMORY_S: f64 = 10.0;
-/// Seconds of work after which an average is settled, and may be recorded as the best one.
+/// Seconds of measured work that an average must cover before it may be recorded as the best speed seen.
 const SETTLED_S: f64 = 2.0;
-/// Samples are capped at this multiple of their expected time, so that a stall hardly counts. A step whose drafts are
-/// all rejected stays within it.
+/// A step's measured duration is capped at this multiple of its expected duration, so that a stall barely affects the
+/// average. A step whose drafts are all rejected stays below the cap.
 const STALL_FACTOR: f64 = 4.0;
-/// Time without a sample after which the best average is reported. Otherwise a machine that was slow once would get no
-/// more requests, and so never show that it has recovered.
+/// After this long without a measurement, the best speed seen is reported instead of the latest. Otherwise a machine
+/// that was slow once would get no more requests, and so never show that it has recovered.
 const STALE_AFTER: Duration = Duration::from_secs(600);
-/// Tokens from which a single sample is trusted, because loading kernels is then a small part of its time.
+/// Minimum number of tokens in a step for its measurement to be trusted on its own. Loading kernels is then only a
+/// small part of the step's time.
 const TRUSTED_TOKENS: f64 = 512.0;
-/// A prefill chunk with fewer tokens counts as short: the fixed cost of a step is much of its time.
+/// Prefill chunks with fewer tokens than this are averaged separately, since per-step overhead dominates their time.
 const LONG_CHUNK_TOKENS: f64 = 128.0;
-/// Tokens from which a step of mixed prefill and decode is compute-bound.
+/// Minimum number of tokens for a mixed prefill and decode step to count as compute-bound, and so be measured.
 const MIXED_STEP_TOKENS: u32 = 64;
-/// Share of a short chunk's time that is assumed to scale with its tokens. A low guess attracts a long prompt, whose
-/// measurement corrects it, while a high one would keep long prompts away.
+/// Share of a short chunk's time that is assumed to scale with its tokens; the rest is per-step overhead. Too low a
+/// value corrects itself: the machine looks fast, is sent a long prompt, and measures it. Too high a value would keep
+/// long prompts from being routed here.
 const SHORT_CHUNK_SHARE: f64 = 0.5;
 /// Context length from which attention slows decoding so much that its speed is not comparable between machines.
 const LONG_CONTEXT: u32 = 8192;
@@ -78,7 +81,7 @@ impl SpeedMeter {
         }
     }
 
-    /// Seconds per prompt token at zero context: the best sustained speed, or else the latest one.
+    /// Prefill time in seconds per token at zero context: the best sustained value, or the latest if there is none yet.
     pub(crate) fn best_prefill_s(&self, now: Duration) -> Option<f64> {
         self.long_chunks.best.or(self.long_chunks.rate(now)).or(self.short_chunks.rate(now))
     }
@@ -89,8 +92,8 @@ impl SpeedMeter {
 
     pub(crate) fn speed(&self, cost: PrefillCost, now: Duration) -> ModelSpeed {
         let (short, long) = (self.short_contexts.rate(now), self.long_contexts.rate(now));
-        // Prefer the speed at short contexts, unless it is stale: a machine that serves only agents may have seen none
-        // for days.
+        // Prefer the decode speed measured at short contexts, unless it is stale: a machine that serves only coding
+        // agents may see no short context for days.
         let is_outdated = self.long_contexts.last > self.short_contexts.last + STALE_AFTER;
         let decode = if is_outdated { long.or(short) } else { short.or(long) };
         let nanoseconds = |seconds: f64| (seconds * 1e9).round() as u64;
@@ -103,7 +106,7 @@ impl SpeedMeter {
     }
 }
 
-/// The number of tokens at zero context that would take as long as this step's tokens.
+/// The step's token count, with each token weighted by its cost relative to a token at zero context.
 fn weighed_tokens(rows: &[RowWork], cost: PrefillCost) -> f64 {
     rows.iter().map(|row| f64::from(row.len) * cost.relative(row.start + row.len / 2)).sum()
 }
@@ -114,7 +117,7 @@ struct Average {
     seconds: f64,
     tokens: f64,
     samples: u32,
-    /// Time of the latest sample.
+    /// When the average was last updated.
     last: Duration,
     /// The lowest seconds per token that were sustained for `SETTLED_S`.
     best: Option<f64>,
@@ -125,7 +128,8 @@ impl Average {
         if seconds <= 0.0 {
             return;
         }
-        // Restart if the average is stale, or if this sample beats the first one, which included loading kernels.
+        // Restart the average if it is stale, or if this second measurement is faster than the first, which included
+        // the time to load kernels.
         let beats_first = self.samples == 1 && seconds * self.tokens < self.seconds * tokens;
         if self.is_stale(now) || beats_first {
             self.forget(tokens, now);
@@ -145,8 +149,8 @@ impl Average {
         self.tokens *= kept;
     }
 
-    /// Restarts the average. A single sample is dropped. Several are replaced by the currently reported rate, weighted
-    /// like one sample of `tokens`.
+    /// Restarts the average. If it was based on several measurements, the currently reported speed is kept as the
+    /// starting value, with the weight of one step of `tokens` tokens.
     fn forget(&mut self, tokens: f64, now: Duration) {
         (self.seconds, self.tokens) = match self.rate(now).filter(|_| self.samples > 1) {
             Some(rate) => (rate * tokens, tokens),

@@ -1,8 +1,8 @@
 //! Detects thermal throttling without sensors, by comparing the time of steps with that of earlier, similar steps.
 //!
 //! Steps are of the same *kind* if they have the same model, class, numbers of decodes, prompt tokens and drafts, and
-//! about the same context. Such steps should take equally long. Prefill chunk sizes repeat, so there are enough of
-//! them.
+//! about the same context length. Such steps should take equally long, and their usual duration is the kind's
+//! *baseline*. Prefill uses only a few chunk sizes, so prefill steps of the same kind also recur often enough.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,26 +11,26 @@ use pomona_common::{Class, ModelName};
 
 use crate::step::Step;
 
-/// Period that the reported speed covers.
+/// Length of the sliding window over which the speed is computed.
 const SPEED_WINDOW: Duration = Duration::from_secs(30);
-/// Steps are summed over this period, so that the window has a bounded number of buckets.
+/// Step times are summed into buckets of this duration, so that the sliding window takes bounded memory.
 const BUCKET_DURATION: Duration = Duration::from_secs(1);
-/// Least total step time in the window for a speed to be reported, in seconds.
+/// Minimum total step time within `SPEED_WINDOW`, in seconds, for a speed to be reported.
 const MIN_MEASURED_S: f64 = 2.0;
 /// Number of steps from which the baseline time of a kind of step is learned.
 const BASELINE_STEPS: usize = 20;
-/// Most kinds of step that are tracked. Beyond that, the least recently seen kind is dropped.
+/// Maximum number of step kinds that are tracked. Beyond that, the least recently seen kind is dropped.
 const MAX_STEP_KINDS: usize = 1024;
-/// Drift of a baseline, which tracks the lower quartile of step times. Each second of slower steps raises it by this
-/// share, so that half an hour of slow steps becomes the norm. Each second of faster steps lowers it by three times as
-/// much.
+/// Rate at which a baseline adapts, so that it tracks the lower quartile of step times. Each second of slower steps
+/// raises the baseline by this fraction, so a slowdown that lasts half an hour becomes the new baseline. Each second of
+/// faster steps lowers the baseline by three times as much.
 const BASELINE_DRIFT_PER_S: f64 = 0.000_2;
 
 /// The properties that determine a step's time. Steps of the same kind should take equally long.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct StepKind {
     model: ModelName,
-    /// The class matters because less urgent steps are split into time slices.
+    /// The priority class, which affects the duration because less urgent steps are split into time slices.
     class: Class,
     /// Number of decoding sequences.
     rows: usize,
@@ -144,8 +144,8 @@ impl Steadiness {
         self.kinds.retain(|kind, _| kind.model != *model);
     }
 
-    /// Upper bound of a baseline, from the neighbouring context buckets: a shorter context is never slower, and time
-    /// grows at most in proportion to the context.
+    /// Upper bound for a new baseline, derived from the baselines of the next shorter and next longer context lengths.
+    /// A step with a shorter context is never slower, and step time grows at most in proportion to the context.
     fn upper_bound(&self, kind: &StepKind) -> f64 {
         let known = |context: u32, times: f64| {
             let next = StepKind { context, ..kind.clone() };

@@ -16,7 +16,7 @@ use crate::tier::Tier;
 pub struct Step {
     /// The most urgent class among the step's sequences.
     pub class: Class,
-    /// The step's level of urgency. At most one step of each tier is interrupted at a time.
+    /// The step's level of urgency. Each tier can have at most one interrupted step waiting to resume.
     pub tier: Tier,
     pub model: ModelName,
     /// The work for each sequence, ordered by KV location.
@@ -62,8 +62,8 @@ impl Step {
         launches.max_by_key(|launch| u64::from(launch.queries) * u64::from(launch.keys))
     }
 
-    /// The measurement to report for a step that `took` this long on the device; `None` unless it is an interactive
-    /// step with prefill tokens.
+    /// Builds the prefill measurement to report for this step, given that it `took` this long on the device. Returns
+    /// `None` unless the step is interactive and has prefill tokens.
     pub fn prompt(&self, took: Duration) -> Option<PromptStep> {
         let tokens = self.prefill();
         (self.class == Class::Interactive && tokens > 0).then(|| PromptStep {
@@ -80,19 +80,19 @@ impl Step {
 pub struct RowWork {
     pub id: SequenceId,
     pub kv_slot: KvSlot,
-    /// Position of the first token that is fed.
+    /// Position in the sequence of the step's first input token.
     pub start: u32,
-    /// Number of known tokens that are fed, without drafts.
+    /// Number of input tokens from the prompt or earlier output, excluding draft tokens.
     pub len: u32,
-    /// Whether the step produces a new token, because the last known token is fed.
+    /// Whether the step samples a new token, which it does when its input includes the sequence's last token.
     pub emits: bool,
-    /// Draft tokens, which are fed after the known ones. Drafts from an MTP head or draft model are placeholders until
-    /// the step ends.
+    /// Speculative draft tokens, which follow the other input tokens. Drafts from an MTP head or draft model are
+    /// placeholders until the step ends.
     pub drafts: Vec<u32>,
 }
 
 impl RowWork {
-    /// Number of tokens that are fed, including drafts.
+    /// Number of input tokens, including draft tokens.
     pub fn fed(&self) -> u32 {
         self.len + self.drafts.len() as u32
     }

@@ -1,11 +1,11 @@
-//! Subdivides the priority classes into tiers. Interactive work is split by whether it is an editor's, and by how much
-//! prefill is left.
+//! Subdivides the priority classes (interactive, background, batch) into scheduling tiers. Interactive work is split by
+//! whether it comes from a code editor or an agent, and by how much prefill is left.
 
 use pomona_common::Class;
 
 use crate::sequence::{Phase, Sequence};
 
-/// Most prefill tokens that share an uninterruptible step with interactive decodes.
+/// Maximum number of prefill tokens that share an uninterruptible step with interactive decodes.
 const MAX_SHARED_PREFILL_TOKENS: u32 = 256;
 
 /// A level of urgency, the most urgent first.
@@ -31,8 +31,9 @@ impl Tier {
     pub(crate) const ALL: [Self; Self::COUNT] =
         [Self::Interactive, Self::Unmarked, Self::LongPrompts, Self::Stage, Self::Background, Self::Batch];
 
-    /// The tier of a sequence whose prefill chunk size is `chunk`. A prompt is short if at most half a chunk is left,
-    /// so that two of them fit in a step. The cap keeps a GPU's large chunks from stalling decodes.
+    /// The tier of a sequence, given the prefill chunk size `chunk`. A prompt counts as short if at most half a chunk
+    /// is left, so that two short prompts fit in one step. `MAX_SHARED_PREFILL_TOKENS` caps the chunk size used here,
+    /// so that a GPU's large chunks do not stall decodes.
     pub(crate) fn of(sequence: &Sequence, chunk: u32, is_editor_active: bool) -> Self {
         match (sequence.class, sequence.phase) {
             _ if sequence.stage.is_some() => Self::Stage,

@@ -1,4 +1,5 @@
-//! Decisions of the engine's auto-tuner: when it runs, which variants win, and what its stored record says.
+//! Decision logic of the engine's auto-tuner: when it may run, which variants are enabled, and what is saved in the
+//! tuning record on disk.
 //!
 //! A *variant* is an optional kernel or fast path. A *trial* checks its results and times it, and a *session* is a
 //! period of idle time in which trials run.
@@ -15,15 +16,16 @@ pub use stalls::{StallWatch, slow_from};
 
 /// Idle time before a tuning session starts. An agent's next request usually comes sooner.
 const IDLE_DELAY: Duration = Duration::from_secs(60);
-/// Idle time before a tuning session starts after a model load. It is shorter, since the KV cache is still empty.
+/// Idle time before a tuning session starts after a model load. Shorter than `IDLE_DELAY`, since the KV cache is still
+/// empty.
 const LOAD_DELAY: Duration = Duration::from_secs(5);
 const MAX_SESSION: Duration = Duration::from_secs(60);
 /// Pause after a tuning session, as a multiple of its length.
 const REST_FACTOR: u32 = 4;
 /// A variant keeps its default setting unless it changes the speed by more than this, since timings are noisy.
 const MARGIN: f64 = 0.02;
-/// Failed trials after which a kernel variant is disabled. The first failure may be due to a kill, or a shortage of
-/// memory.
+/// Number of failed trials after which a kernel variant is disabled. A single failure may only mean that the process
+/// was killed or memory was short.
 const MAX_FAILED_TRIALS: u32 = 2;
 /// Order of the tuning trials: variants that are on by default first, then by expected gain per trial time.
 const TRIAL_ORDER: [FastPath; FastPath::VARIANTS.len()] = [
@@ -85,7 +87,7 @@ impl TuningPace {
 /// Timings of one kind of step with and without a kernel variant, in seconds per token.
 #[derive(Debug, Clone, Default)]
 pub struct Samples {
-    /// Number of tokens that this kind of step processes in a typical request.
+    /// Weight of these timings: the number of tokens that this kind of step processes in a typical request.
     pub weight: f64,
     pub without: Vec<f64>,
     pub with: Vec<f64>,
@@ -97,7 +99,8 @@ impl Samples {
     }
 }
 
-/// Judges whether a correct kernel variant is faster, by the median timings weighted for a typical request.
+/// Decides whether a kernel variant that passed its correctness check is faster, by comparing the time of a typical
+/// request with and without it, estimated from the median timings.
 pub fn judge(samples: &[Samples], is_default: bool) -> Verdict {
     let turn = |times: fn(&Samples) -> &Vec<f64>| -> f64 {
         samples.iter().map(|kind| kind.weight * median(times(kind))).sum()
@@ -126,8 +129,9 @@ pub struct Tuning {
 }
 
 impl Tuning {
-    /// Continues a stored record if it has this key. A trial that the record shows as running counts as a crash. From
-    /// another build's record only the stall verdicts are kept, since no trial would find them again.
+    /// Resumes from the `stored` record if its key equals `key`, and otherwise starts a new record. A trial still
+    /// marked as running is counted as a crash. A new record keeps the `Stalled` verdicts from the same chip, since
+    /// stalls show only in real requests and a trial would not find them again.
     pub fn open(stored: Option<TuningRecord>, key: TuningKey, candidates: BTreeMap<FastPath, bool>) -> Self {
         let same_chip = stored.iter().filter(|record| record.key.chip == key.chip);
         let verdicts = same_chip.flat_map(|record| record.verdicts.clone());
@@ -164,8 +168,8 @@ impl Tuning {
         self.update();
     }
 
-    /// The variants whose trial may run, in order. The attention kernel waits for the verdict on folded attention,
-    /// since it has to beat the better alternative.
+    /// The variants whose trial may run, in order. The `AttentionKernel` trial waits until `FoldedAttention` has been
+    /// judged, since the kernel must be compared with the fastest alternative.
     pub fn due(&self) -> impl Iterator<Item = FastPath> {
         let pending = &self.record.pending;
         let has_rival = pending.contains(&FastPath::FoldedAttention);
@@ -173,7 +177,7 @@ impl Tuning {
         variants.filter(move |variant| *variant != FastPath::AttentionKernel || !has_rival)
     }
 
-    /// Stores a step time from a winning trial, as the reference for detecting later stalls of the variant.
+    /// Stores the step time measured in a trial that the variant won, as the reference for detecting stalls later.
     pub fn set_step_time(&mut self, variant: FastPath, time: StepTime) {
         self.record.step_times.insert(variant, time);
     }
@@ -187,7 +191,7 @@ impl Tuning {
         std::mem::replace(&mut self.record.running, variant) != variant
     }
 
-    /// Counts a trial that did not finish. The verdict is recorded only once the failure repeats.
+    /// Records that a variant's trial did not finish. `verdict` takes effect only after `MAX_FAILED_TRIALS` failures.
     pub fn note_failure(&mut self, variant: FastPath, verdict: Verdict) {
         self.record.running = None;
         let failures = self.record.crashes.entry(variant).or_default();

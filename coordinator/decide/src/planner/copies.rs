@@ -1,7 +1,7 @@
 //! Copies models in demand (requested within the last hour) to rack and rented machines, without an explicit policy.
 //!
-//! A model gets two replicas on such machines, and one more on each that would otherwise hold no chat model in demand.
-//! Only models that are not in demand are evicted for a copy, so two models never evict each other in turns.
+//! A model gets two replicas on such machines, plus a replica on every such machine that would otherwise hold no chat
+//! model in demand. A copy evicts only models that are not in demand, so two models never keep evicting each other.
 
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
@@ -11,16 +11,18 @@ use crate::planner::score::score;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::placement::{ModelPolicy, Replicas};
 
-/// Replicas on rack and rented machines that a model in demand gets, so that it survives the loss of one.
+/// Target number of replicas on rack and rented machines for a model in demand, so that it survives a machine's loss.
 pub(super) const SHARED_REPLICAS: usize = 2;
-/// No copy on demand starts while this many nodes are copying weights.
+/// Maximum number of nodes that may be copying weights at once. No automatic copy starts at this limit.
 pub const MAX_CONCURRENT_COPIES: usize = 4;
-/// Most concurrent copies of one model, since all of them may read from a single laptop.
+/// Maximum number of concurrent transfers of one model, since all of them may read from a single laptop.
 const MAX_RUNNING_PER_MODEL: usize = 2;
-/// Most unfinished copies of one model, failed ones included, so that damaged weights do not spread to every node.
+/// Maximum number of unfinished transfers of one model, including failed transfers, so that damaged weights do not
+/// spread to every node.
 const MAX_UNFINISHED_PER_MODEL: usize = 4;
 
-/// The purpose of a planning pass that adds copies. Every model gets its redundancy before any fills idle machines.
+/// The purpose of a planning pass that adds copies. All models get their redundant replicas before any model is copied
+/// to fill idle machines.
 #[derive(Clone, Copy)]
 pub(super) enum CopyGoal {
     Redundancy,
@@ -107,7 +109,8 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Whether a copy may evict this model: it is loaded, but has no fixed replica count and is not in demand.
+    /// Whether `model` may be evicted to make room for another model's copy. The model must be loaded, have no fixed
+    /// replica count, and not be in demand.
     fn gives_way_to_copy(&self, site: &Site<'a>, model: &ModelName) -> bool {
         let placement = &self.state.placement;
         placement.policy(model).replicas == Replicas::Everywhere

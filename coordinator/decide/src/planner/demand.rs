@@ -10,20 +10,20 @@ use crate::records::placement::{ModelPolicy, Replicas, USE_STEP_S};
 /// A model may evict others if it was requested within this many seconds.
 const DEMAND_S: u64 = 120;
 /// A model is not evicted within this many seconds of its last use, so that two models that do not fit together do not
-/// thrash. The time must cover the lag with which use is recorded.
+/// thrash. The value must exceed the delay with which the cluster state records a model's use.
 const SETTLED_S: u64 = limits::MODEL_IN_USE.as_secs();
 const _: () = assert!(SETTLED_S >= 2 * USE_STEP_S);
 
 impl<'a> Planning<'a> {
-    /// Places an unplaced model that was just requested by evicting unused ones. Chooses the node whose victims have
-    /// been unused for longest.
+    /// Makes room for a just-requested model that no node holds, by evicting unused models. Chooses the node whose
+    /// evicted models have been unused the longest.
     pub(super) fn push_out_others(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let used_s = self.state.placement.used_s(&model.name);
         if self.now_s.saturating_sub(used_s) > DEMAND_S || policy.replicas == Replicas::Count(0) {
             return;
         }
-        // Recorded demand does not name the requester. Laptops and nodes that serve only their owners evict only for
-        // their own requests, so they are skipped.
+        // In a cluster of several machines, skip laptops and nodes that serve only their owners: they evict models only
+        // for their own requests, and the cluster state does not record where a request came from.
         let skips_laptops = self.has_several_machines();
         let places = self.sites.values().filter(|site| {
             let is_personal = site.record.role == MachineRole::Laptop || !site.node.audience.is_team();

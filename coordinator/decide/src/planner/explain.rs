@@ -109,7 +109,7 @@ fn score_among(
     score(site, model, pools.as_deref())
 }
 
-/// Why a model was not copied to a node that accepts copies on demand.
+/// Explains why a model was not copied to a node that accepts automatic copies of recently requested models.
 fn why_no_copy(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy, is_in_demand: bool) -> Rejected {
     match site.could_copy(model, policy) {
         Err(rejected) => rejected,

@@ -18,14 +18,16 @@ use crate::state::{ClusterState, NodeRecord};
 
 /// Disk space that always stays free: the system swaps there, and a Mac with a full disk stops working.
 pub(crate) const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
-/// Extra disk space that a copy on demand leaves free for pulls and for rescuing last copies, because nothing deletes
-/// it later. The space is this many times the model's size, capped by the next constant.
+/// Extra disk space that an automatic copy must leave free, as a multiple of the model's size and capped by
+/// `MAX_DEMAND_RESERVE_BYTES`. Automatic copies are never deleted automatically, and the space is needed for downloads
+/// and for saving models from departing nodes.
 const DEMAND_RESERVE_MODELS: u64 = 4;
 const MAX_DEMAND_RESERVE_BYTES: u64 = 40 * 1024 * 1024 * 1024;
-/// Tokens of context that an agent needs. A model that nobody requested is not loaded if it would leave another one
-/// less.
+/// Context length, in tokens, that a coding agent needs. A model that has not been requested is not loaded if it would
+/// reduce another model's context below this length.
 const AGENT_CONTEXT: u32 = 100_000;
-/// Encoder models may load beside any model while the KV budget stays at least this many times their weights.
+/// Encoder models are exempt from the context-length check as long as the remaining KV budget is at least this many
+/// times the size of their weights.
 const KV_PER_ENCODER_BYTE: u64 = 10;
 
 /// A connected node during planning: the models assigned to it so far, and the memory and disk that they take.
@@ -38,13 +40,14 @@ pub(crate) struct Site<'a> {
     lease_ends: bool,
     state: &'a ClusterState,
     now_s: u64,
-    /// Models that no other node can take. This node relaxes its rules for them.
+    /// Models that the planner could not place under its normal rules. For these, the node ignores a quarantine or a
+    /// past memory shortage, and may exceed its available memory on macOS.
     pub(crate) unplaced: BTreeSet<&'a ModelName>,
-    /// Models that are in demand only because of batch jobs.
+    /// Models that count as recently requested only because of batch jobs.
     pub(crate) wanted_only_by_jobs: BTreeSet<&'a ModelName>,
     /// The models on the node's disk, sorted by name.
     stored: Vec<&'a ModelRecord>,
-    /// Digests of the weights that connected nodes store, each with whether any of those nodes allows copies.
+    /// For each weights digest stored on a connected node: whether any node that stores it lets others copy it.
     offered: Rc<BTreeMap<&'a str, bool>>,
     /// The models that the plan assigns to the node so far.
     pub(crate) holds: BTreeSet<&'a ModelName>,
@@ -87,8 +90,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Bytes of memory that a model's weights take on this node. The node's own record is preferred, since the
-    /// catalogue's describes only the node that first reported the model.
+    /// Bytes of memory that a model's weights take on this node. Uses the node's own record of the model if it has one,
+    /// since the catalogue's record describes the files of whichever node first reported the model.
     pub(crate) fn need(&self, model: &ModelRecord) -> u64 {
         let model = self.stored(model).unwrap_or(model);
         if self.node.dequantizes { model.dequantized_bytes } else { model.weight_bytes }
@@ -131,7 +134,8 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// The rejection for weights that exceed the room. It names the GPU's limit if that is the binding one.
+    /// Builds the error for weights of `need` bytes when only `room` bytes are left. The error names the GPU's memory
+    /// limit if that limit is the constraint.
     fn too_large(&self, need: u64, room: u64) -> Rejected {
         match self.memory().and_then(ModelMemory::binding_gpu_limit) {
             Some(limit) => Rejected::TooLargeForGpu { need, room, limit },
@@ -144,7 +148,7 @@ impl<'a> Site<'a> {
         self.room_after(0)
     }
 
-    /// Bytes left for further weights once `freed` bytes of the planned ones are unloaded.
+    /// Bytes left for further weights after `freed` bytes of the assigned models' weights are unloaded.
     fn room_after(&self, freed: u64) -> Option<u64> {
         let memory = self.memory()?;
         Some(memory.limit().saturating_add(freed).saturating_sub(memory.need(self.planned)))
@@ -173,7 +177,7 @@ impl<'a> Site<'a> {
             Some(own) if own.digests == model.digests => Ok(()),
             Some(_) => Err(Rejected::OtherContents),
             None if self.node.is_too_old_for(model) => Err(Rejected::NoEncoders),
-            // A model that was deleted from this node is copied back only for a pin or a replica count.
+            // A model that was deleted from this node is copied back only if its policy has a pin or a replica count.
             None if self.node.removed.contains(&model.name)
                 && self.offered.contains_key(model.digests.weights.as_str())
                 && !self.state.placement.policy(&model.name).copies_to(self.id) =>
@@ -181,7 +185,7 @@ impl<'a> Site<'a> {
                 Err(Rejected::NotCopied)
             }
             None => match self.offered.get(model.digests.weights.as_str()) {
-                // The node can fetch the weights from another one.
+                // Another node stores the weights, and lets this node copy them.
                 Some(true) => Ok(()),
                 Some(false) => Err(Rejected::Withheld),
                 None => Err(Rejected::NotStored),
@@ -203,7 +207,8 @@ impl<'a> Site<'a> {
         self.node.failed.contains(name) || (has_failed_update && self.is_outdated(model))
     }
 
-    /// Whether a model would probably fail to load here again, so that no other model should be evicted for it.
+    /// Whether a model has failed on this node, now or recently. Another load would probably fail too, so no other
+    /// model should be evicted for it.
     pub(crate) fn has_given_up(&self, model: &ModelRecord) -> bool {
         self.has_failed(model) || self.node.failed_loads.contains(&model.name)
     }
@@ -228,8 +233,8 @@ impl<'a> Site<'a> {
         !policy.pins.contains(&self.id) && self.state.gates.relocates(self.id, model, self.now_s)
     }
 
-    /// Whether a model that was moved off for low memory may return: no other node can take it, and the shortage is
-    /// over.
+    /// Whether a model that was moved off this node because of low memory may be placed here again: no other node can
+    /// take the model, and the memory shortage is over.
     fn is_taken_back(&self, model: &ModelRecord) -> bool {
         self.unplaced.contains(&model.name)
             && self.state.gates.stage(self.id, &(Gate::Residency, None)) == Stage::Clear
@@ -262,20 +267,21 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Whether a model is in demand for more than batch jobs, which have their own placement rules.
+    /// Whether a model was requested within the last hour by anything other than batch jobs, which have their own
+    /// placement rules.
     pub(crate) fn is_requested(&self, model: &ModelName) -> bool {
         self.state.placement.is_in_demand(model, self.now_s) && !self.wanted_only_by_jobs.contains(model)
     }
 
-    /// Whether other nodes may still need to fetch cached KV from this one before its lease ends. A rented Mac has KV
-    /// only in memory. A drain by an operator does not wait for such fetches.
+    /// Whether other nodes may still need to fetch cached KV from this node before its rental lease ends, since a
+    /// rented Mac keeps KV only in memory. Always `false` if an operator is draining the node.
     pub(crate) fn is_kv_source(&self) -> bool {
         self.lease_ends
             && self.node.has_cached_kv
             && !self.state.placement.availability(self.id).is_draining()
     }
 
-    /// Whether models in demand are copied to this node automatically.
+    /// Whether recently requested models are copied to this node automatically.
     pub(crate) fn takes_copies(&self) -> bool {
         self.node.copy_on_demand
             && self.node.audience.is_team()
@@ -294,8 +300,8 @@ impl<'a> Site<'a> {
         names.filter_map(|name| self.state.catalogue.get(*name))
     }
 
-    /// Whether the node serves any chat model in demand. Encoder models do not count, or one indexing run would keep
-    /// chat models off the rack for an hour.
+    /// Whether the node serves any chat model that was requested within the last hour. Encoder models do not count:
+    /// otherwise one indexing run would block automatic copies of chat models to this node for an hour.
     pub(crate) fn serves_demand(&self) -> bool {
         let placement = &self.state.placement;
         self.held().any(|ModelRecord { name, digests, .. }| {
@@ -308,8 +314,8 @@ impl<'a> Site<'a> {
         self.holds.contains(&model.name) && self.stored(model).is_none()
     }
 
-    /// Whether a model counts as placed on this node. An unfinished copy on demand does not count, since requests must
-    /// not wait minutes for it.
+    /// Whether a model counts as placed on this node. An automatic copy whose weights have not arrived does not count,
+    /// since requests must not wait minutes for the transfer.
     pub(crate) fn is_place_of(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
         let is_on_demand = !policy.copies_to(self.id);
         self.holds.contains(&model.name) && !(is_on_demand && self.awaits(model))
@@ -325,8 +331,8 @@ impl<'a> Site<'a> {
         self.fetching > 0 && held.any(|model| self.awaits(model) && self.serves(&model.name))
     }
 
-    /// Checks that the node could take a model in demand, copying the weights if needed. Other models in demand must
-    /// keep their context length.
+    /// Checks that the node could take a recently requested model, copying the weights if needed. Other recently
+    /// requested models on the node must keep their context length.
     pub(crate) fn could_copy(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         let copying = ModelPolicy { replicas: Replicas::Count(1), ..policy.clone() };
         self.may_take(model, &copying)?;
@@ -339,7 +345,8 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Checks that the node could store a model's weights, beside `reserved` bytes of copies that are not in the plan.
+    /// Checks that the node could store a model's weights on disk. `reserved` is the disk space, in bytes, already set
+    /// aside for other copies that the plan does not list.
     pub(crate) fn could_store(&self, model: &ModelRecord, reserved: u64) -> Result<(), Rejected> {
         if !self.record.approved {
             return Err(Rejected::Unapproved);
@@ -374,8 +381,8 @@ impl<'a> Site<'a> {
         !self.node.lacks_engine && !self.node.has_adopted_engine && has_room
     }
 
-    /// Whether a load may exceed the available memory, so that macOS compresses that of other programs. This is allowed
-    /// only for an unplaced model, and below critical memory pressure.
+    /// Whether loading this model may exceed the available memory, which makes macOS compress other programs' memory.
+    /// Allowed only if no node can take the model otherwise, and memory pressure is below critical.
     pub(crate) fn may_compress_for(&self, model: &ModelRecord) -> bool {
         let is_mac = matches!(self.node.gpu(), Some(GpuLimit::Unified(_)));
         let is_critical = self.node.pressure.is_some_and(|percent| percent >= 100.0);
@@ -391,8 +398,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether this model's weights would shrink the KV budget until another model has less context than an agent
-    /// needs.
+    /// Whether this model's weights would shrink the KV budget so far that another model on the node could not hold
+    /// `AGENT_CONTEXT` tokens (or its full context, if that is shorter).
     pub(crate) fn shortens_context(&self, model: &ModelRecord) -> bool {
         let need = self.need(model);
         if need == 0 || !self.node.has_automatic_budget || self.node.memory_total.is_none() {
@@ -415,7 +422,7 @@ impl<'a> Site<'a> {
             .any(|held| held.kv_bytes_per_token.saturating_mul(held.context.min(AGENT_CONTEXT).into()) > left)
     }
 
-    /// Checks everything but memory for a new replica on this node.
+    /// Checks all conditions for a new replica on this node, except that it fits in memory.
     pub(crate) fn may_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
         self.may_hold(model)?;
         let pinned = policy.pins.contains(&self.id);
@@ -447,7 +454,8 @@ impl<'a> Site<'a> {
         self.fits_on_disk(model, 0)
     }
 
-    /// Checks that weights which the node has to fetch fit on its disk, beside `reserved` bytes.
+    /// Checks that the model's weights fit on the node's disk, leaving `reserved` more bytes free. Always succeeds if
+    /// the node already stores the model.
     fn fits_on_disk(&self, model: &ModelRecord, reserved: u64) -> Result<(), Rejected> {
         let free = self.node.disk_free.filter(|_| self.stored(model).is_none());
         let taken = RESERVE_DISK_BYTES.saturating_add(self.fetching).saturating_add(reserved);
@@ -460,7 +468,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether pending loads already need more memory than is available, after `freed` bytes are subtracted from them.
+    /// Whether the models that are assigned but not yet loaded need more memory than is available, even if evictions
+    /// free `freed` bytes.
     fn is_promised(&self, freed: u64) -> bool {
         let coming = self.coming.saturating_sub(freed);
         let needed = coming.saturating_add(RESERVE_NOW_BYTES);
@@ -474,7 +483,7 @@ impl<'a> Site<'a> {
             // An external server, such as Ollama, already has this model in memory.
             return Ok(());
         }
-        // A victim that is not loaded yet counts too: evicting it cancels its pending load.
+        // Models to evict count as freed memory even if they are not loaded yet, since their load is cancelled.
         let freed = self.need_of_all(victims);
         let is_loaded = self.node.loaded.contains(&model.name);
         // First check the total capacity: the model must fit beside the other planned models.
@@ -521,8 +530,8 @@ fn has_failed_test(node: &NodeInventory, model: &ModelName) -> bool {
     versions.is_some_and(|versions| matches!(versions.test_load, Some(TestLoad::Failed(_))))
 }
 
-/// Builds a site for each connected member of the cluster, with the catalogue models that the current plan assigns to
-/// it.
+/// Builds the planning state (`Site`) of each connected node, starting from the models that the current plan assigns to
+/// the node.
 pub(crate) fn sites<'a>(
     state: &'a ClusterState,
     inventory: &'a BTreeMap<NodeId, NodeInventory>,

@@ -1,4 +1,4 @@
-//! Finds the models that one node evicts for a request, or the reason why they stay.
+//! Chooses the models that a node evicts to make room for a request's model, or explains why they cannot be evicted.
 
 use pomona_common::machine::capacity::RESERVE_NOW_BYTES;
 use pomona_common::{Class, MachineRole, ModelName, ModelRecord, NodeId, Request};
@@ -10,7 +10,8 @@ use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EvictionPriority {
     class: Class,
-    /// Whether the request is a line of a batch job. A job retries refused lines, so they evict only unused models.
+    /// Whether the request belongs to a batch job. Such a request may evict only unused models, since the job retries
+    /// refused requests anyway.
     is_line: bool,
     /// The node on the machine whose HTTP endpoint received the request.
     ingress: Option<NodeId>,
@@ -21,13 +22,14 @@ impl EvictionPriority {
         Self { class: request.class, is_line: request.hints.is_job_line, ingress }
     }
 
-    /// The request's effective priority once no more urgent class uses the models that it would evict.
+    /// The priority to use when checking whether the request could evict models later, once more urgent requests have
+    /// stopped using them.
     pub(super) fn after_waiting(self) -> Self {
         Self { class: Class::Interactive, ..self }
     }
 }
 
-/// Reduces `victims` to a minimal set: each one in turn is spared if evicting the others frees enough memory.
+/// Reduces `victims` to a minimal set, by dropping each model whose eviction is not needed to free enough memory.
 pub(super) fn minimal_victims(
     mut victims: Vec<&ModelRecord>,
     suffice: impl Fn(&[&ModelRecord]) -> bool,
@@ -42,8 +44,8 @@ pub(super) fn minimal_victims(
 }
 
 impl<'a> Planning<'a> {
-    /// The models that a node evicts for a request with this priority. The error has a reason only if other models are
-    /// the obstacle.
+    /// Chooses the models to evict from a node so that `model` fits, for a request with this priority. The error
+    /// carries a message for the user, or `None` if evicting is unnecessary or cannot help.
     pub(super) fn giving_way(
         &self,
         site: &Site<'a>,
@@ -66,7 +68,7 @@ impl<'a> Planning<'a> {
             return Err(Some(why));
         }
 
-        // Sort busy and recently used models first, so that they are the first to be spared.
+        // Sort busy and recently used models first, because `minimal_victims` tries to keep models in this order.
         held.sort_by_key(|other| (site.node.busy.contains(&other.name), placement.used_s(&other.name)));
         held.reverse();
         let (staying, victims): (Vec<_>, Vec<_>) =
@@ -80,7 +82,7 @@ impl<'a> Planning<'a> {
         }
 
         let victims = minimal_victims(victims, |others| self.fits_instead(site, model, others));
-        // The load itself takes one of the plan's moves too.
+        // The evictions and the load must fit within one plan's limit of loads and unloads.
         if victims.len() >= MAX_MOVES_PER_PLAN {
             return Err(None);
         }
@@ -111,8 +113,8 @@ impl<'a> Planning<'a> {
         is_in_use.then_some("is in use")
     }
 
-    /// The most urgent class that recently used a model on this node. `None` for nodes up to version 0.5.0, which do
-    /// not report it, so that any request may evict their models.
+    /// The most urgent request class that recently used a model on this node. Nodes up to version 0.5.0 do not report
+    /// use per model; the result is then `None`, so any request may evict their models.
     fn most_urgent_user(&self, site: &Site<'a>, held: &ModelName) -> Option<Class> {
         match site.node.uses.as_ref()?.get(held) {
             Some(reported) => reported.class,

@@ -38,24 +38,24 @@ pub struct NodeInventory {
     pub has_dedicated_gpu: bool,
     /// Whether the back end converts all weights to 32-bit floats.
     pub dequantizes: bool,
-    /// Whether an external server, such as Ollama, was adopted as the node's engine and has its GPU.
+    /// Whether the node uses an external server, such as Ollama, as its engine. That server then occupies the GPU.
     pub has_adopted_engine: bool,
     /// Whether the node runs no engine of its own, which it reports as a KV budget of zero.
     pub lacks_engine: bool,
     /// Whether the node is too old for encoder models.
     pub lacks_encoders: bool,
-    /// Whether the node is too old for rerankers that answer `yes` or `no`.
+    /// Whether the node's release is too old for rerankers that score by the probability of a `yes` or `no` token.
     pub lacks_yes_no: bool,
     /// Whether the node is too old for models with an n-gram table.
     pub lacks_ngram_tables: bool,
-    /// Whether the node is too old to let a replaced model finish its running requests.
+    /// Whether the node's release is too old to let an evicted model finish its running requests before unloading.
     pub lacks_turns: bool,
     /// Whether other nodes can fetch weights from this one.
     pub serves: bool,
     pub audience: Audience,
     /// Free bytes on the disk that holds the node's models.
     pub disk_free: Option<u64>,
-    /// Whether the cluster's settings allow copying models in demand to this node.
+    /// Whether the cluster's settings allow recently requested models to be copied to this node automatically.
     pub copy_on_demand: bool,
     /// The model whose weights the node is fetching.
     pub copying: Option<ModelName>,
@@ -70,13 +70,13 @@ pub struct NodeInventory {
     pub batch_slots: u32,
     /// Usable contexts of the loaded models, in tokens.
     pub contexts: BTreeMap<ModelName, u32>,
-    /// See [`NodeFacts::uses`].
+    /// Recent use of each model on the node; `None` if the node is too old to report it. See [`NodeFacts::uses`].
     pub uses: Option<BTreeMap<ModelName, ModelUse>>,
     /// Whether the engine has cached prefixes in memory.
     pub has_cached_kv: bool,
     /// Assigned models that the node failed to copy or load.
     pub failed: BTreeSet<ModelName>,
-    /// See [`NodeFacts::failed_loads`].
+    /// Models that recently failed to load, even if no longer assigned to the node. See [`NodeFacts::failed_loads`].
     pub failed_loads: BTreeSet<ModelName>,
     /// Recent energy use per token, in joules.
     pub joules_per_token: Option<f32>,
@@ -90,7 +90,7 @@ pub struct NodeInventory {
     pub report_age: ReportAge,
 }
 
-/// What a coordinator has learned in its session with a node.
+/// The data that a coordinator has received over its connection to a node.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeSessionView<'a> {
     pub protocol: u16,

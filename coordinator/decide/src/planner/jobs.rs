@@ -46,8 +46,8 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// The best node for one more replica of a job's model, by fewest evictions and then score, with the models to
-    /// evict.
+    /// Picks the node for one more replica of a job's model, and the models to evict there. Prefers the fewest
+    /// evictions, then the best score.
     fn next_job_replica(&self, backlog: &Backlog<'a>) -> Option<(NodeId, Vec<&'a ModelRecord>)> {
         let lacking = self.sites.values().filter(|site| !site.holds.contains(&backlog.model.name));
         let able = lacking.filter_map(|site| Some((site, self.room_for_job(site, backlog).ok()?)));

@@ -1,9 +1,10 @@
 //! Finds the models that only departing nodes store (*last copies*), and chooses nodes to copy them to.
 //!
-//! Such a copy needs only disk, so it is not part of the plan: the planner loads the model there afterwards if it fits.
-//! Every coordinator derives the same destinations from the nodes' reports, so no state is stored. A disconnected node
-//! does not count as a safe copy, and its planned models stand in for what would be lost with it. A node that serves
-//! only its owner does not count either.
+//! Saving a last copy needs only disk space, so the transfer is not part of the placement plan; the planner loads the
+//! model on the destination afterwards if it fits. Every coordinator derives the same destinations from the nodes'
+//! status reports, so no state is stored. A copy is not considered safe on a node that is disconnected or serves only
+//! its owner. A disconnected node's disk contents are unknown, so the models assigned to it are assumed to be stored
+//! there.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +16,13 @@ use crate::planner::rejection::{Rejected, rank};
 use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
-/// Safety margin in seconds: copies start this long, plus their expected duration, before a rented node's lease starts
-/// draining it.
+/// Safety margin in seconds. Copying starts early enough to finish this long before a rented node begins to drain at
+/// the end of its lease.
 const LEASE_MARGIN_S: u64 = 3600;
-/// Assumed rate of a copy in bytes a second: a quarter of the rate limit of busy nodes.
+/// Assumed speed of copying weights, in bytes per second: a quarter of the rate to which a busy node limits transfers.
 const COPY_BYTES_PER_S: u64 = 10_000_000;
-/// Most nodes that try to copy one model at a time. Another one is added only when all the others have failed.
+/// Maximum number of nodes that try to copy one model at a time. A further node is added only when all earlier attempts
+/// have failed.
 const MAX_DESTINATIONS: usize = 3;
 
 /// A model that the cluster would lose with its departing nodes.
@@ -33,9 +35,10 @@ pub struct LastCopy {
     pub sources: Vec<NodeId>,
     /// The nodes that should copy the model. All but the last have failed, and are retrying.
     pub destinations: Vec<NodeId>,
-    /// The reason if no copy is making progress.
+    /// Why no transfer of the model is making progress; `None` if a transfer is under way.
     pub blocked: Option<String>,
-    /// Whether the only obstacle is an owner who does not share a node that stores the model, or could store it.
+    /// Whether the model could be saved if a node that serves only its owner were shared with other users. That node
+    /// already stores the model, or has room for it.
     pub awaits_owner: bool,
 }
 
@@ -74,7 +77,8 @@ fn planned(state: &ClusterState, node: NodeId) -> impl Iterator<Item = &ModelRec
     names.filter_map(|name| state.catalogue.get(name))
 }
 
-/// The models that are assigned to these disconnected nodes, and that no connected, sharing node stores.
+/// The models that are assigned to these disconnected nodes, and are not stored on any connected node that serves other
+/// users.
 fn only_planned_on(
     state: &ClusterState,
     inventory: &Inventory,
@@ -163,8 +167,8 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
     copies
 }
 
-/// Chooses the nodes that copy a model, with the reason if none makes progress. `assigned` counts the bytes of the last
-/// copies that each node was given so far.
+/// Chooses the destination nodes for a model's last copy, and also returns the reason if no transfer can make progress.
+/// `assigned` tracks how many bytes of other last copies each node has been given so far.
 fn choose(
     state: &ClusterState,
     remaining: &[&Site<'_>],
@@ -191,7 +195,7 @@ fn choose(
         };
         return (Vec::new(), Some(why));
     }
-    // Nodes whose copy has failed keep retrying, and the best other node is added.
+    // Keep the nodes whose transfer has failed, since they retry, and add the best remaining node.
     candidates.sort_by_key(|(suitability, _)| *suitability);
     let failed = candidates.iter().filter(|(suitability, _)| !suitability.has_not_failed).count();
     let count = (failed + 1).min(MAX_DESTINATIONS);
@@ -209,16 +213,16 @@ fn choose(
 /// Sort key for the destinations of a last copy, compared field by field. The smallest is the best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Suitability {
-    /// Nodes whose copy has failed or begun sort first. Dropping one would delete its partial copy and clear its
-    /// failure.
+    /// Nodes whose transfer has failed or begun sort first, so that they stay destinations. Deselecting such a node
+    /// would delete its partial download and erase the record of its failure.
     has_not_failed: bool,
     has_not_begun: bool,
     could_not_run: bool,
     is_laptop: bool,
     is_full: bool,
     role: MachineRole,
-    /// Bytes of the other last copies given to this node. A node copies one model at a time, and many leases may end at
-    /// once.
+    /// Bytes of other models that this node already has to copy. Spreading them matters because a node copies one model
+    /// at a time, and many rental leases may end at once.
     queued: u64,
     id: NodeId,
 }

@@ -1,5 +1,5 @@
-//! Decides whether a node may fetch a model at its own request. Such a copy is not part of the plan, and changes no
-//! policy.
+//! Decides whether a node may copy a model from another node on its own initiative. Such a copy is not part of the
+//! placement plan, and changes no policy.
 
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
@@ -8,7 +8,8 @@ use crate::planner::inventory::Inventory;
 use crate::planner::rejection::Rejected;
 use crate::state::ClusterState;
 
-/// Checks that a node may start a copy, beside `reserved` bytes of copies that it has already requested.
+/// Checks that a node may start copying a model. `reserved` is the disk space, in bytes, needed by the copies that the
+/// node has already requested.
 pub fn admit_own_copy(
     state: &ClusterState,
     inventory: &Inventory,

@@ -27,7 +27,7 @@ pub enum Rejected {
     OtherPool(MachineRole),
     /// The model is private, and the machine is rented.
     Private,
-    /// An external server, such as Ollama, was adopted as the node's engine and has its GPU.
+    /// The node uses an external server, such as Ollama, as its engine, and that server occupies the GPU.
     AdoptedEngine,
     NoEngine,
     /// The node's version cannot run this kind of model, such as an encoder.
@@ -42,7 +42,7 @@ pub enum Rejected {
     NotCopied,
     /// The node would get a copy if the model had been requested within the last hour.
     NotInDemand,
-    /// The model is in demand, but has enough replicas, or has to wait for other copies to finish.
+    /// The model was requested recently, but already has enough replicas, or other copies have to finish first.
     CopyNotDue,
     /// The node stores different weights under the same name.
     OtherContents,
@@ -80,7 +80,7 @@ pub enum Rejected {
     },
     /// The model was not requested, and would take KV memory that a loaded model needs.
     ShortensContext,
-    /// A copy on demand would take KV memory that another model in demand needs.
+    /// An automatic copy of the model would take KV memory that another recently requested model needs.
     CrowdsContext,
     /// The node's memory pressure, in percent, is too high.
     Pressure(f32),

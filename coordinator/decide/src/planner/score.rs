@@ -17,7 +17,7 @@ const STORED: i64 = 500;
 const RACK: i64 = 200;
 /// Bonus for a rented machine, whose rent is paid whether it works or not.
 const RENT_IS_PAID: i64 = 150;
-/// Bonus if all memory stays free after the load, scaled down by the share that is used.
+/// Maximum bonus for free memory. The bonus is proportional to the share of memory left free after the load.
 const HEADROOM: i64 = 300;
 /// Penalty for each joule per token, counted up to four joules.
 const JOULE: i64 = -50;

@@ -1,8 +1,8 @@
 //! Finds the stored models that a node can delete (prune) because other nodes keep a copy.
 //!
-//! Two nodes may prune at once, through different coordinators. So each first writes a *claim*, its intent to delete,
-//! to the audit log, which Raft orders. A node with an earlier claim does not count as keeping the model, so the last
-//! claimant finds no other copy and keeps its own.
+//! Two nodes may prune at once, through different coordinators. So each node first writes a *claim*, its intent to
+//! delete, to the audit log, which Raft orders. A node with an earlier claim does not count as keeping the model, so
+//! the last node to claim finds no other copy and does not delete its own.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,8 @@ use crate::state::ClusterState;
 /// The audit action that records a claim, a node's intent to delete a model. The record's subject is the model, and its
 /// detail is [`claim_detail`].
 pub const PRUNE_ACTION: &str = "model.prune";
-/// Seconds for which a claim to delete a model stays valid: far longer than reporting the deletion takes, and than
-/// clock skew.
+/// Seconds for which a claim to delete a model stays valid. The value far exceeds both clock skew and the time that a
+/// node takes to report the deletion.
 const CLAIM_TTL_S: u64 = 300;
 
 /// Why a node may not delete its copy of a model.
@@ -63,8 +63,8 @@ pub fn latest_claim(state: &ClusterState, node: NodeId, model: &ModelName) -> Op
     found.map(|entry| entry.number)
 }
 
-/// The other nodes that keep a model if `node` deletes it. Nodes that announced their own deletion before audit entry
-/// `claim` do not count.
+/// Checks that `node` may delete its copy of a model, and returns the other nodes that keep a copy. `claim` is the
+/// number of this node's claim in the audit log; nodes with an earlier claim are not counted.
 pub fn spare_copy(
     state: &ClusterState,
     inventory: &Inventory,

@@ -1,7 +1,7 @@
-//! Chooses the node that evicts other models for a request whose own model is unplaced (a model *switch*).
+//! Chooses a node to evict other models when a request's model is not assigned to any node (a model *switch*).
 //!
-//! The coordinator that has the request commits this plan step itself, and chooses again while the request waits. The
-//! node decides when exactly the models are swapped.
+//! The coordinator that received the request commits the resulting plan change itself, and repeats the choice while the
+//! request waits. The node decides when exactly the models are swapped.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +22,8 @@ const IDLE_S: u64 = 5;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Switch {
     Step(PlanStep),
-    /// A more urgent class is using the models to evict. The request waits on this node, and the plan is unchanged
-    /// until they are unused.
+    /// More urgent requests are using the models that would be evicted. The request waits on this node, and the plan is
+    /// not changed until those models are unused.
     Wait(NodeId),
     /// The reason why the other models cannot be evicted.
     Refused(String),
@@ -44,8 +44,8 @@ struct Eviction {
     victims: Vec<ModelName>,
 }
 
-/// Evicts models to make room for a request that arrived at the node `own`. `None` if the request's model is already
-/// placed, will be placed by the next plan, or fits nowhere.
+/// Decides which models to evict to make room for a request's model. `own` is the node whose endpoint received the
+/// request. Returns `None` if the model is already placed, will be placed by the next plan, or fits nowhere.
 pub fn switch(
     state: &ClusterState,
     inventory: &Inventory,
@@ -60,7 +60,8 @@ pub fn switch(
         return None;
     }
 
-    // If the model is already placed but waits for other models' requests to finish, move it only to an idle node.
+    // If the model is already assigned to a node, but its load is waiting for other models' requests to finish, move it
+    // only to a node where the models to evict are idle.
     let blocked = Vec::from_iter(places.iter().map(|site| site.id));
     let has_place = !blocked.is_empty();
     let crowded = planning.crowded_sites(model, request);
@@ -83,8 +84,8 @@ pub fn switch(
     }
 }
 
-/// Whether a request that waits on the node `parked_on` could get its model on another node, without waiting there for
-/// other models' requests.
+/// Whether a request that is waiting on the node `parked_on` could be served by another node, where its model's load
+/// would not have to wait for other models' requests.
 pub fn has_other_place(
     state: &ClusterState,
     inventory: &Inventory,
@@ -103,8 +104,8 @@ pub fn has_other_place(
     })
 }
 
-/// The subset of `models` that a request could load by evicting others, at least if it is sent to a node's own
-/// endpoint.
+/// Returns the `models` that are not placed, but that a request could get loaded by evicting other models. Assumes the
+/// best case, in which the request arrives at the evicting node's own endpoint.
 pub fn switchable<'m>(
     state: &ClusterState,
     inventory: &Inventory,
@@ -183,8 +184,8 @@ impl<'a> Planning<'a> {
         self.state.rank_for(RequestScope::of(request), site.id, site.node.audience).is_some()
     }
 
-    /// The other nodes that could serve the request after evicting models. Empty if any node has room without an
-    /// eviction.
+    /// The nodes that store the model without having it assigned, and could serve the request after evicting other
+    /// models. Empty if any node has room without an eviction.
     fn crowded_sites(&mut self, model: &'a ModelRecord, request: &Request) -> Vec<NodeId> {
         let policy = self.state.placement.policy(&model.name);
         if policy.replicas == Replicas::Count(0) {
@@ -205,8 +206,8 @@ impl<'a> Planning<'a> {
             }
         }
 
-        // The next plan puts an unplaced model on any node with room, even one that the model had to leave, so no
-        // eviction is needed then.
+        // No eviction is needed if any node has room: the next plan will put the model there, even if the model was
+        // moved off that node earlier.
         for site in self.sites.values_mut().filter(|site| storing.contains(&site.id)) {
             site.unplaced.insert(&model.name);
             if site.could_take(model, &policy).is_ok() {
@@ -216,7 +217,7 @@ impl<'a> Planning<'a> {
         usable
     }
 
-    /// The least disruptive switch on any of these nodes, or else the first node's reason for keeping its models.
+    /// Picks the least disruptive switch on any of these nodes. If none can evict, the error is the first reason given.
     fn least_disruptive(
         &self,
         nodes: &[NodeId],

@@ -1,8 +1,9 @@
-//! Detects kernel variants that stall in real steps after they have won their tuning trial.
+//! Detects optional kernels (*variants*) that won their auto-tuning benchmark, but stall when serving real requests.
 //!
 //! A slow step alone proves nothing: the machine may be swapping or waking up, or the context may cost more than
-//! expected. So the variant is suspended, and the next similar step is the *control*. Only a far quicker control counts
-//! as a *strike* against the variant. A step's *slowness* is its time as a multiple of `slow_from`.
+//! expected. So the variant is suspended, and the next similar step runs without it for comparison. Only if that step
+//! is far quicker does the variant get a *strike*; `MAX_STRIKES` strikes disable it. A step's *slowness* is its
+//! duration divided by the threshold that `slow_from` computes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,27 +13,28 @@ use pomona_common::machine::tuning::StepTime;
 
 use crate::step::RowWork;
 
-/// A step counts as slow from this multiple of its expected time. Heat and Low Power Mode only cost a factor of two or
-/// three.
+/// A step counts as slow if it takes at least this many times its expected duration. Thermal throttling and Low Power
+/// Mode slow a step by a factor of only two or three.
 const SLOW_FACTOR: f64 = 8.0;
 /// A step shorter than this never counts as slow, since Metal compiles a kernel at its first use.
 const MIN_SLOW_SECONDS: f64 = 2.0;
 /// A kernel variant is blamed for a slow step only if the next step without it is this many times quicker.
 const CONTRAST: f64 = 4.0;
 const MAX_STRIKES: u32 = 3;
-/// Number of normal steps with a kernel variant that cancel one of its recorded stalls (strikes).
+/// Number of steps that a variant must run at normal speed to cancel one strike.
 const FORGIVING_STEPS: u32 = 1000;
-/// Time after a variant's last stall from which one normal step cancels all its strikes, since a pause of the machine
-/// looks like a stall. Time alone is not enough, because a variant that always stalls may be used rarely.
+/// Once this long has passed since a variant's last strike, a single normal step cancels all its strikes, since the
+/// apparent stalls may have been pauses of the whole machine. The normal step is required because a rarely used variant
+/// may stall every time that it runs.
 const FORGIVING_TIME: Duration = Duration::from_secs(600);
 
-/// The duration from which a step with this work counts as slow, scaled from a `measured` step. At a context of
-/// `context_unit` tokens, attention costs as much as the weights.
+/// Computes the duration above which a step with these `rows` counts as slow, by scaling the `measured` reference step.
+/// `context_unit` is the context length at which attention costs as much as the weight matrix products.
 pub fn slow_from(measured: &StepTime, rows: &[RowWork], context_unit: u32) -> Duration {
     let cost = |context: u32| 1.0 + f64::from(context) / f64::from(context_unit.max(1));
     let work: f64 = rows.iter().map(|row| f64::from(row.fed()) * cost(row.start)).sum();
     let longest = rows.iter().map(|row| cost(row.start)).fold(1.0, f64::max);
-    // A step with fewer tokens still reads the same weights and KV, so the longest context sets a floor.
+    // A step with few tokens still reads all weights and KV, so assume at least the cost of its longest context.
     let growth = (work / f64::from(measured.tokens.max(1))).max(longest) / cost(measured.context);
     let seconds = SLOW_FACTOR * measured.seconds * growth.max(1.0);
     Duration::try_from_secs_f64(seconds.max(MIN_SLOW_SECONDS)).unwrap_or(Duration::MAX)
@@ -42,7 +44,7 @@ pub fn slow_from(measured: &StepTime, rows: &[RowWork], context_unit: u32) -> Du
 #[derive(Debug, Clone, Default)]
 pub struct StallWatch {
     suspended: Vec<Suspension>,
-    /// How slow steps have been with all variants off, as a multiple of `slow_from`.
+    /// The slowness last seen with all variants off. A step must be `CONTRAST` times slower than this to be suspicious.
     baseline: f64,
     debts: BTreeMap<FastPath, Debt>,
 }
@@ -51,7 +53,7 @@ pub struct StallWatch {
 #[derive(Debug, Clone, Copy)]
 struct Suspension {
     variant: FastPath,
-    /// Time of the suspicious step, as a multiple of `slow_from`.
+    /// Slowness of the step that caused the suspension.
     stall: f64,
     /// Whether memory was short during or since the slow step, which would explain it.
     is_excused: bool,
@@ -59,7 +61,7 @@ struct Suspension {
 
 #[derive(Debug, Clone, Default)]
 struct Debt {
-    /// Number of normal steps that the variant needs to cancel all its recorded stalls.
+    /// Number of steps that the variant must still run at normal speed to cancel all its strikes.
     steps: u32,
     last_strike: Duration,
 }
@@ -69,9 +71,9 @@ impl StallWatch {
         self.suspended.iter().map(|suspension| suspension.variant)
     }
 
-    /// Judges a step. `variants` are those that apply to such a step unless suspended, the likeliest to stall first.
-    /// `slowness` is the step's time as a multiple of [`slow_from`]. Returns a variant that should be disabled
-    /// permanently.
+    /// Records a step, and returns a variant that should now be disabled permanently, if any. `variants` lists the
+    /// variants that this kind of step uses when none is suspended, the likeliest to stall first. `slowness` is the
+    /// step's duration divided by [`slow_from`].
     pub fn note(
         &mut self,
         variants: &[FastPath],

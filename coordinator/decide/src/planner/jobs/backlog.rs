@@ -1,4 +1,4 @@
-//! Estimates how long running batch jobs will still have lines (requests) to send.
+//! Estimates how long running batch jobs will take to send their remaining requests (the *lines* of their input files).
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,11 @@ use crate::planner::fit::Site;
 use crate::records::batch_jobs::JobStatus;
 use crate::state::ClusterState;
 
-/// Assumed rate of a copy from a busy node, in bytes a second. The job keeps every source busy.
+/// Assumed speed of copying weights from a busy node, in bytes per second. During a job, every node that has the model
+/// is busy.
 const COPY_BYTES_PER_S: u64 = 40 << 20;
-/// Assumed rate of loading weights from an SSD. The next constant adds the delay of planning and reporting.
+/// Assumed speed of loading weights from an SSD, in bytes per second. `LOAD_OVERHEAD_S` is added for the time that
+/// planning and status reports take.
 const LOAD_BYTES_PER_S: u64 = 1 << 30;
 const LOAD_OVERHEAD_S: u64 = 5;
 
@@ -85,15 +87,16 @@ impl<'a> Planning<'a> {
         let model = backlog.model;
         let replicas = self.replicas_for(backlog);
         let working: Vec<_> = replicas.iter().filter(|site| site.node.loaded.contains(&model.name)).collect();
-        // If no replica has a queue, more Macs would not help: something else limits the job, such as its API key. A
-        // second replica is still added, so that the job survives the loss of the first.
+        // If no replica has queued requests, more Macs would not help: something else limits the job, such as its API
+        // key's concurrency limit. A second replica is still added, so that the job survives the loss of a node.
         let has_queue = working.iter().any(|site| site.node.queued.contains(&model.name));
         let lacks_second = replicas.iter().filter(|site| site.takes_copies()).count() < SHARED_REPLICAS;
         if working.is_empty() || !(has_queue || lacks_second) {
             return Err(JobObstacle::NoQueue);
         }
 
-        // Count requests in flight as finished. The remaining time is then a lower bound, even before the first result.
+        // Count requests in flight as finished. This gives a lower bound on the remaining time, even before the first
+        // request has finished.
         let in_flight: u64 = working.iter().map(|site| u64::from(lines_on_node(site.node.batch_slots))).sum();
         let unsent = backlog.remaining_lines.saturating_sub(in_flight);
         let at_present_s =

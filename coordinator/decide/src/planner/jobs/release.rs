@@ -1,5 +1,5 @@
-//! Removes a batch job's temporary replicas, to restore the models that they evicted and the context length that they
-//! took from others.
+//! Removes a batch job's temporary replicas, so that the models they evicted are loaded again and the other models on
+//! the node get their context length back.
 //!
 //! A replica that evicted nothing and leaves other models enough context stays, because the default policy would load
 //! the stored model again.
@@ -14,14 +14,14 @@ use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::batch_jobs::JobStatus;
 use crate::records::placement::Replicas;
 
-/// Seconds for which a replica outlasts its job, so that the next job of a script can reuse it.
+/// Seconds for which a temporary replica is kept after its job ends, so that a script's next job can reuse it.
 const GRACE_S: u64 = 30;
 
 /// A temporary replica that was added for a batch job.
 struct JobReplica<'a> {
     node: NodeId,
     model: &'a ModelRecord,
-    /// The models that this replica evicted, as far as the node may still load them.
+    /// The models that this replica evicted and that the node is still allowed to load again.
     replaced: Vec<&'a ModelRecord>,
 }
 
@@ -87,8 +87,8 @@ impl<'a> Planning<'a> {
             return None;
         }
 
-        // Replicas that are still loading count too. Otherwise the loss of one would end all of a job's replicas at
-        // once.
+        // Checks whether an evicted model now has too few replicas. Replicas that are still loading count too;
+        // otherwise losing one would make every node drop the job's replica to restore the evicted model.
         let lacks_replicas = |former: &&ModelRecord| {
             let replicas =
                 self.sites.values().filter(|other| other.takes_copies() && other.serves(&former.name));

@@ -1,7 +1,8 @@
 //! Writes and parses the reason that the plan records for a batch job's temporary replica.
 //!
-//! This replicated text is the only record of the evicted models, and lets a new leader restore them. Stored plans
-//! contain it, so keep parsing the old form if it ever changes.
+//! The reason text, which Raft replicates with the plan, is the only record of the models that the replica evicted, and
+//! lets a new leader restore them. Stored plans contain the text, so if its format ever changes, keep parsing the old
+//! format.
 
 use pomona_common::{ModelName, ModelRecord};
 

@@ -13,8 +13,8 @@ use crate::records::placement::{Replicas, USE_STEP_S};
 
 /// Seconds without a request on a node after which a batch job may evict a model there.
 pub(super) const UNUSED_S: u64 = 15 * 60;
-/// The KV budget divided by this is unavailable to one long sequence: the engine reserves some for short requests, and
-/// each sequence has state of a fixed size.
+/// A single long sequence cannot use one part in this many of the KV budget: the engine reserves some of the budget for
+/// short requests, and each sequence also has a fixed-size overhead.
 const BUDGET_MARGIN_DIVISOR: u64 = 8;
 
 impl<'a> Planning<'a> {
@@ -72,8 +72,8 @@ impl<'a> Planning<'a> {
         Err(obstacle)
     }
 
-    /// A minimal set of unused models whose eviction frees enough memory. The planner would reload a needless victim at
-    /// once.
+    /// Finds a minimal set of unused models whose eviction frees enough memory. The set must be minimal, because the
+    /// planner would immediately reload a model that was evicted needlessly.
     fn unused_victims(&self, site: &Site<'a>, model: &ModelRecord) -> Option<Vec<&'a ModelRecord>> {
         let mut victims =
             self.records(site.holds.iter().copied().filter(|name| self.may_make_way(site, name)));
@@ -100,8 +100,8 @@ impl<'a> Planning<'a> {
             return site.reported_use(model).map(|used| used.idle_s);
         }
 
-        // Nodes up to version 0.5.0 report no use per model, so fall back to the cluster's record, which may lag by
-        // `USE_STEP_S`.
+        // Nodes up to version 0.5.0 do not report use per model, so fall back to the cluster-wide time of last use,
+        // which may be up to `USE_STEP_S` seconds out of date.
         Some(self.now_s.saturating_sub(self.state.placement.used_s(model) + USE_STEP_S))
     }
 
@@ -119,8 +119,8 @@ impl<'a> Planning<'a> {
         })
     }
 
-    /// Whether the change would lower some model's largest context length in the cluster, which is the length
-    /// advertised to clients.
+    /// Whether loading `added` and evicting `victims` would reduce the context length advertised to clients for any
+    /// model. The advertised length is the largest that any node offers.
     fn shortens_offered_context(
         &self,
         site: &Site<'a>,
