@@ -1,18 +1,20 @@
-//! All KV of an engine under one budget: that of running sequences, and that which is cached for later prompts.
+//! Manages all KV memory of an engine under one budget, for both running sequences and the prefix cache.
 //!
 //! | term | meaning |
 //! |---|---|
 //! | row | The contiguous KV buffer of one sequence. A *long* row has more than `MAX_SHARED_CAPACITY` tokens. |
 //! | slab | One allocation with one or more rows of equal capacity. |
+//! | recurrent state | The fixed-size state of a Mamba-style or linear-attention layer, valid for one position only. |
 //! | checkpoint | A snapshot of a row's recurrent states and sliding windows, which cannot simply be truncated. |
 //! | salt | A key that isolates the prefixes of different tenants. |
-//! | reserve | The part of the budget that is set aside for the vision tower. |
-//! | warm, cold | A cached row before and after its expiry. |
-//! | protected | A cached row that a user would miss; see `overflow.rs`. |
+//! | reserve | The part of the budget that is set aside for the vision tower (the image encoder). |
+//! | warm, cold | A cached row is warm until its expiry time (`Row::expiry`), and cold afterwards. |
+//! | protected | A cached row of a user's recent request, or the only copy of a long conversation; see `overflow.rs`. |
 //!
-//! Short rows run in shared slabs, and are copied in and out; `groups.rs` has those with recurrent states. A long row
-//! has a slab of its own: it stays as the cache entry when its sequence ends, and the conversation's next turn takes it
-//! over. Any row, running or not, is a source of prefixes for prompts with the same model and salt.
+//! Short rows run in shared slabs: a cached prefix is copied in at admission, and the row is copied out for caching
+//! when its sequence ends. `groups.rs` handles short rows with recurrent states. A long row has a slab of its own,
+//! which becomes the cache entry when the sequence ends and is reused in place by the conversation's next turn. A
+//! prompt can copy its prefix from any row with the same model and salt, running or cached.
 
 mod checkpoints;
 mod disk;
@@ -37,19 +39,22 @@ pub(crate) use placement::{Placement, Prompt, RowOwner};
 use row::Row;
 pub(crate) use row::common_prefix;
 
-/// Most tokens in a KV row that shares its allocation (slab) with other rows.
+/// Maximum capacity, in tokens, of a KV row that shares its allocation (slab) with other rows.
 pub(crate) const MAX_SHARED_CAPACITY: u32 = 4096;
-/// The capacity of a long KV row is a multiple of this many tokens, since growing copies the row, layer by layer.
+/// The capacity of a long KV row is rounded up to a multiple of this many tokens. The step is large because every
+/// resize copies the row, layer by layer.
 const LONG_CAPACITY_STEP: u32 = 2048;
-/// Long KV rows leave the budget divided by this to short ones, so that an editor's request finds memory beside agents'
-/// long contexts.
+/// Rows with a slab of their own must leave `budget / SHORT_RESERVE_DIVISOR` bytes free for short rows, so that a code
+/// completion still fits while agents with long contexts are running.
 const SHORT_RESERVE_DIVISOR: u64 = 16;
-/// Shortest cached prefix that is worth reusing. Below it, copying the KV costs as much as recomputing it.
+/// Minimum length of a cached prefix that is reused. For a shorter prefix, copying the KV costs as much as recomputing
+/// it.
 pub(crate) const MIN_PREFIX_TOKENS: u32 = 16;
-/// Shortest prefix that is worth caching with recurrent states or a checkpoint, which take many megabytes.
+/// Minimum length of a prefix that is cached together with recurrent states or a checkpoint. Both take many megabytes,
+/// however short the prefix is.
 const MIN_STATE_TOKENS: u32 = 256;
-/// Shortest prefix that is worth a checkpoint if other prompts are known to share it, since one checkpoint serves them
-/// all.
+/// Minimum length of a prefix that gets a checkpoint when several prompts are known to share the prefix. Lower than
+/// `MIN_STATE_TOKENS`, since all these prompts reuse the same checkpoint.
 pub(crate) const MIN_BRANCH_TOKENS: u32 = 32;
 /// The unused rows of a mostly empty slab are freed at once if they exceed this size.
 const MAX_UNUSED_BYTES: u64 = 512 << 20;
@@ -65,13 +70,14 @@ pub(crate) struct RowSize {
 }
 
 impl RowSize {
-    /// Size of the KV row of a pipeline stage whose layers have this cost. Such a row never grows.
+    /// Size of the KV row for one stage of a pipeline-parallel model. `cost` covers only that stage's layers. Such a
+    /// row is never resized.
     pub(crate) fn of_stage(cost: RowCost, tokens: u32) -> Self {
         let capacity = tokens.next_multiple_of(CAPACITY_STEP);
         Self { capacity, bytes: cost.of(capacity.into()), is_own: true, reserve: 0 }
     }
 
-    /// Extra bytes that the row needs while it is copied out of a shared slab.
+    /// Extra bytes needed temporarily to copy the row out of its shared slab. Zero if the row has its own slab.
     pub(crate) fn copy_bytes(self) -> u64 {
         if self.is_own { 0 } else { self.bytes }
     }
@@ -82,7 +88,7 @@ impl RowSize {
 pub(crate) struct Usage {
     all: u64,
     own: u64,
-    /// The most memory that the vision tower needs for any of the rows.
+    /// The largest vision-tower reserve that any of the rows needs, in bytes.
     reserve: u64,
 }
 
@@ -101,7 +107,7 @@ struct Model {
     cost: RowCost,
     /// The model's [`usable_context`] under the current budget.
     longest: u32,
-    /// Cache salts and first tokens of recent prompts, used to detect shared prefixes.
+    /// The salt and leading tokens of each recent prompt, used to detect prefixes that several prompts share.
     history: VecDeque<(u64, Vec<u32>)>,
 }
 
@@ -122,7 +128,7 @@ pub(crate) struct KvCache {
     is_under_pressure: bool,
 }
 
-/// Most tokens of prompt and output that one sequence can hold under a KV budget of this many bytes.
+/// Maximum sequence length (prompt plus output) that fits in a KV budget of `budget` bytes.
 pub fn usable_context(cost: RowCost, budget: u64) -> u32 {
     cost.longest(long_limit(budget))
 }
@@ -138,7 +144,8 @@ fn long_limit(budget: u64) -> u64 {
 }
 
 impl KvCache {
-    /// Changes the budget. Running sequences keep their KV, and nothing new fits until they are within the budget.
+    /// Changes the budget. If running sequences exceed the new budget, they keep their KV, but no new row is allocated
+    /// until usage has dropped below the budget.
     pub(crate) fn set_budget(&mut self, budget: u64, now: Duration) {
         self.total = budget;
         for model in self.models.values_mut() {
@@ -176,13 +183,13 @@ impl KvCache {
         self.models.get(model).map_or(1.into(), |model| model.cost)
     }
 
-    /// Most tokens that one sequence of a model can hold within the budget.
+    /// Maximum sequence length of this model that fits in the KV budget.
     pub(crate) fn longest(&self, model: &ModelName) -> u32 {
         self.models.get(model).map_or(0, |model| model.longest)
     }
 
-    /// Most tokens that one sequence can hold beside `reserve` bytes for the vision tower, rounded down so that its row
-    /// surely fits.
+    /// Maximum sequence length when `reserve` bytes of the budget are set aside for the vision tower. The result is
+    /// rounded down to a multiple of `LONG_CAPACITY_STEP`, because row capacities are rounded up to such a multiple.
     pub(crate) fn longest_beside(&self, model: &ModelName, reserve: u64) -> u32 {
         let longest = usable_context(self.cost(model), self.total.saturating_sub(reserve));
         longest / LONG_CAPACITY_STEP * LONG_CAPACITY_STEP
@@ -209,8 +216,8 @@ impl KvCache {
         self.rows[&row].size()
     }
 
-    /// Size of a KV row for this many tokens, with `reserve` bytes set aside for the vision tower. The tokens must be
-    /// within the usable context.
+    /// Chooses the size of a KV row for `tokens` tokens, given that `reserve` bytes of the budget are set aside for the
+    /// vision tower. `tokens` must not exceed the model's [`usable_context`].
     pub(crate) fn size_for(&self, model: &ModelName, tokens: u32, reserve: u64) -> RowSize {
         let cost = self.cost(model);
         let size =
@@ -219,7 +226,8 @@ impl KvCache {
             let longest = self.longest(model).max(tokens);
             return size(tokens.next_multiple_of(LONG_CAPACITY_STEP).min(longest), true);
         }
-        // Caching a row from a shared slab takes a copy, so only rows that are small for the budget go there.
+        // A row in a shared slab briefly needs twice its memory when it is copied out for caching. So a row that would
+        // take more than a quarter of the budget gets its own slab instead.
         let shared = size(tokens.next_power_of_two().max(CAPACITY_STEP), false);
         match shared.bytes <= self.total.saturating_sub(reserve) / 4 {
             true => shared,
@@ -227,7 +235,8 @@ impl KvCache {
         }
     }
 
-    /// Whether these KV rows fit together with `reserve` bytes for the vision tower, once everything cached is evicted.
+    /// Whether the running rows summed up in `usage` fit in the budget, if `reserve` bytes are set aside for the vision
+    /// tower and all cached rows are evicted.
     pub(crate) fn holds_beside(&self, usage: Usage, reserve: u64) -> bool {
         let budget = self.total.saturating_sub(reserve.max(usage.reserve));
         usage.all <= budget && usage.own <= long_limit(budget)
@@ -248,9 +257,9 @@ impl KvCache {
         }
     }
 
-    /// Records an abandoned step of `len` tokens that only some layers have computed. Recurrent states stay valid after
-    /// a prefill chunk, which writes them after its last layer, but not after a single token, which writes them at
-    /// once.
+    /// Records that a forward pass over `len` tokens was abandoned after only some layers. An abandoned prefill chunk
+    /// leaves the recurrent states valid, because it updates them only after the last layer. An abandoned single-token
+    /// step invalidates them, because each layer updates its state immediately.
     pub(crate) fn abandon_step(&mut self, id: RowId, len: u32) {
         if let Some(row) = self.rows.get_mut(&id) {
             row.note_write(len);
@@ -258,7 +267,8 @@ impl KvCache {
         }
     }
 
-    /// Moves the KV row of a finished or preempted sequence into the prefix cache, if it is worth its memory.
+    /// Moves the KV row of a finished or preempted sequence into the prefix cache. Frees the row instead if it is too
+    /// short to be worth caching, or is not copied out of its shared slab.
     pub(crate) fn keep(&mut self, id: RowId, now: Duration) {
         let Some(row) = self.rows.get_mut(&id) else {
             return;
@@ -279,8 +289,8 @@ impl KvCache {
         self.limit_cached(now);
     }
 
-    /// Moves a KV row out of its shared slab for caching. Returns `false` if another cached row has its tokens, or
-    /// memory is short.
+    /// Moves a KV row from its shared slab into a slab of its own, for caching. Returns `false` if another cached row
+    /// already provides the same prefix, or if there is no memory for the copy.
     fn copy_out(&mut self, id: RowId, now: Duration) -> bool {
         let row = &self.rows[&id];
         let (model, cost, from, tokens) = (row.model.clone(), row.cost, row.slot, row.len());
@@ -341,8 +351,8 @@ impl KvCache {
         }
     }
 
-    /// Truncates a KV row to a [reusable](Row::reusable) length, restoring a checkpoint if its states or windows need
-    /// one.
+    /// Truncates a KV row to `len` tokens, which must be a [reusable](Row::reusable) length. If truncation alone cannot
+    /// roll back the recurrent states or sliding windows, restores them from the checkpoint at `len`.
     fn rewind(&mut self, id: RowId, len: u32) {
         let Some(row) = self.rows.get_mut(&id) else {
             return;

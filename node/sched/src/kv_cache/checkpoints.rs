@@ -1,5 +1,9 @@
-//! Decides where checkpoints of recurrent states and sliding windows are taken, and which are dropped first. A
-//! *boundary* is the end of a chat message, and a *branch* the end of a prefix that other conversations share.
+//! Decides where checkpoints are taken, and which are dropped first.
+//!
+//! A *row* is the KV buffer of one sequence. A *checkpoint* is a snapshot of a row's recurrent (Mamba-style) states and
+//! sliding windows at one token position, from which a later prompt can resume. Its *rank* says why it was taken. From
+//! least to most valuable: at a *periodic* interval, at a *branch* (the end of a prefix that other conversations
+//! share), or at a *boundary* (the end of a chat message).
 
 use std::time::Duration;
 
@@ -10,11 +14,14 @@ use crate::image_span::end_before;
 use crate::kv_pool::RowId;
 
 const MAX_CHECKPOINTS_PER_ROW: usize = 8;
-/// A row drops its periodic checkpoints once its checkpoints exceed the KV budget divided by this.
+/// A row drops periodic checkpoints when all its checkpoints together would take more than
+/// `budget / CHECKPOINT_BUDGET_DIVISOR` bytes.
 const CHECKPOINT_BUDGET_DIVISOR: u64 = 4;
-/// Tokens between periodic checkpoints. They bound the recomputation after an edited history or a partial eviction.
+/// Distance between periodic checkpoints, in tokens. Limits how much must be recomputed when a client edits an earlier
+/// message, or when eviction truncates the row.
 const CHECKPOINT_INTERVAL: u32 = 8192;
-/// Most tokens that a chat template appends to open the assistant's message. The next turn's prompt may differ there.
+/// Maximum length of a chat template's generation prompt, the tokens that open the assistant's reply. The next turn's
+/// prompt may not repeat these tokens.
 pub(super) const GENERATION_PROMPT_TOKENS: u32 = 16;
 
 /// A position at which a prefill chunk has to end, so that a checkpoint can be taken.
@@ -35,7 +42,8 @@ impl Cut {
 }
 
 impl Row {
-    /// Re-ranks the checkpoints inherited from a cached prefix by the message boundaries of the new prompt.
+    /// Updates the ranks of checkpoints inherited from a cached prefix. Checkpoints at a message boundary of the new
+    /// prompt become `Boundary`, and other `Boundary` checkpoints are demoted to `Periodic`.
     pub(super) fn rank_checkpoints(&mut self, boundaries: &[u32]) {
         for checkpoint in &mut self.checkpoints {
             if boundaries.iter().any(|at| serves(checkpoint.position, *at)) {
@@ -46,8 +54,9 @@ impl Row {
         }
     }
 
-    /// Index of the least valuable checkpoint with at most this rank. Periodic ones are thinned out evenly. Among
-    /// others the earliest is chosen, since the conversation's next turn needs the latest.
+    /// Index of the checkpoint to drop first, among those ranked `up_to` or lower. The lowest rank goes first. Among
+    /// periodic checkpoints, picks the closest to its predecessor, to keep the rest evenly spaced. Within the other
+    /// ranks, picks the earliest, since the conversation's next turn needs the latest.
     pub(super) fn least_checkpoint(&self, up_to: Rank) -> Option<usize> {
         let key = |index: &usize| {
             let Checkpoint { position, rank, .. } = self.checkpoints[*index];
@@ -58,7 +67,7 @@ impl Row {
         indices.min_by_key(key)
     }
 
-    /// Bytes of the row's checkpoints with at most this rank.
+    /// Total bytes of the row's checkpoints ranked `up_to` or lower.
     pub(super) fn checkpoint_bytes(&self, up_to: Rank) -> u64 {
         let counted = self.checkpoints.iter().filter(|saved| saved.rank <= up_to);
         counted.map(|saved| self.cost.checkpoint(saved.position)).sum()
@@ -66,7 +75,8 @@ impl Row {
 }
 
 impl KvCache {
-    /// Plans the checkpoint positions of a sequence that prefills `prompt` tokens and may grow to `longest`.
+    /// Plans the positions at which row `id` takes checkpoints during prefill. `prompt` is the number of tokens to
+    /// prefill, and `longest` is the maximum length that the sequence may reach.
     pub(crate) fn plan_cuts(
         &self,
         id: RowId,
@@ -129,7 +139,7 @@ impl KvCache {
         }
     }
 
-    /// Whether a row has a checkpoint at the end of a shared prefix that no cached row has yet.
+    /// Whether row `id` holds a branch checkpoint (at the end of a shared prefix) that no cached row also holds.
     pub(super) fn holds_uncached_branch(&self, id: RowId) -> bool {
         let cached = || self.rows.values().filter(|row| !row.is_running).flat_map(|row| &row.checkpoints);
         let mut branches = self.rows[&id].checkpoints.iter().filter(|saved| saved.rank == Rank::Branch);

@@ -1,8 +1,13 @@
-//! Decides which parts of a conversation's KV are saved to disk, and how far a prompt is restored from there.
+//! Decides which parts of a conversation's KV are saved to disk, and how much of a prompt is restored from there.
 //!
-//! Full-attention KV is stored in *blocks*. A *tail* is the file that makes a prefix resumable: the KV after its last
-//! full block, with a snapshot of the recurrent states and sliding windows at its end. A *turn* is one request of a
-//! conversation, and its *question* is the last user message.
+//! | term | meaning |
+//! |---|---|
+//! | block | The full-attention KV of `BLOCK_TOKENS` tokens on disk. |
+//! | snapshot | A copy of the recurrent (Mamba-style) states and sliding windows at one token position. |
+//! | checkpoint | A snapshot that is kept in memory. |
+//! | tail | The file that makes a prefix resumable: the KV after its last full block, and a snapshot at its end. |
+//! | turn | One request of a conversation. Its *question* is the last user message. |
+//! | row | The KV buffer of one sequence in memory. A cached row *expires* when its reuse becomes unlikely. |
 
 pub(super) mod copy;
 
@@ -17,19 +22,19 @@ use crate::image_span::end_before;
 use crate::kv_pool::{CheckpointId, KvSlot, RowId};
 use crate::row_cost::RowCost;
 
-/// Tokens in a KV block on disk: 16 MiB for Qwen3.5-9B, which can be copied between two steps without a noticeable
-/// pause.
+/// Number of tokens in a KV block on disk. For Qwen3.5-9B a block is 16 MiB, small enough to copy between two forward
+/// passes without a noticeable pause.
 pub const BLOCK_TOKENS: u32 = 512;
-/// Shortest conversation that is saved to disk, in tokens. Shorter ones are prefilled within seconds.
+/// Minimum length, in tokens, of a conversation that is saved to disk. A shorter one is prefilled within seconds.
 const MIN_SAVED_TOKENS: u32 = 2 * BLOCK_TOKENS;
-/// The KV of generated tokens is saved only if they exceed the conversation's length divided by this. Many chat
-/// templates drop or rewrite them in the next turn.
+/// The KV of a generated reply is saved only if the reply is longer than `conversation length / ANSWER_DIVISOR`. Many
+/// chat templates drop or rewrite the reply in the next turn, which makes its KV useless.
 const ANSWER_DIVISOR: u32 = 32;
-/// Write allowance for tails (state snapshots), in percent of the KV bytes added since the last stored tail. A 27B
-/// model with recurrent states then writes one every 4,000 tokens.
+/// Limits disk writes: a save may spend on tails (state snapshots) this percentage of the KV bytes that were added
+/// since the last stored tail. For a 27B model with recurrent states, that is one tail every 4,000 tokens.
 const TAIL_PERCENT: u64 = 66;
-/// Tokens after which a tail (state snapshot) is written regardless of its size, since some models have little or no
-/// full-attention KV to earn an allowance.
+/// A tail (state snapshot) is always written once this many tokens have been added since the last stored tail.
+/// Otherwise `TAIL_PERCENT` would rarely or never allow a tail for models with little or no full-attention KV.
 const MAX_UNSAVED_TOKENS: u32 = 16_384;
 
 /// The prefixes of a finished conversation turn that should be saved to disk.
@@ -41,22 +46,23 @@ pub struct SavePlan {
     pub tokens: Vec<u32>,
     /// Ascending lengths of the prefixes to save. Each gets a tail, the snapshot from which it can be resumed.
     pub tails: Vec<u32>,
-    /// End of the prefix that the next turn is sure to share. Longer prefixes include generated tokens.
+    /// Length of the prompt prefix that the next turn is expected to repeat. Entries of `tails` beyond this position
+    /// include generated tokens.
     pub prompt_end: u32,
-    /// End of the last user message. Many chat templates rewrite everything after it when the next user message
-    /// arrives.
+    /// Token position where the last user message ends. Many chat templates rewrite everything after this position when
+    /// the next user message arrives.
     pub question_end: u32,
-    /// End of the system prompt, which other conversations may need.
+    /// Token position where the system prompt ends. Other conversations may reuse the prefix up to here.
     system_end: Option<u32>,
     cost: RowCost,
-    /// Whether this is the deferred second save of a turn: its KV blocks are on disk, and its state snapshots are now
-    /// due.
+    /// Whether this is the turn's second and last save, which writes the tails that the first save deferred.
     pub is_final: bool,
 }
 
 impl SavePlan {
-    /// The positions of the tails (state snapshots) to write now, given those already `stored` for these tokens. The
-    /// others are deferred, since the next turn would probably supersede them.
+    /// Selects the entries of `tails` to save now. `stored` lists the positions at which these tokens already have a
+    /// tail on disk. Unless the save is final, new tails beyond the write allowance (`TAIL_PERCENT`) are deferred,
+    /// since the next turn would probably make them obsolete.
     pub fn due_tails(&self, stored: &[u32]) -> Vec<u32> {
         let is_due = |end: &u32| self.is_final || stored.contains(end);
         let (mut due, mut others): (Vec<u32>, Vec<u32>) = self.tails.iter().copied().partition(is_due);
@@ -66,8 +72,8 @@ impl SavePlan {
         if added >= MAX_UNSAVED_TOKENS {
             allowance = allowance.max(self.tail_bytes(self.prompt_end));
         }
-        // The snapshot at the prompt's end goes first. Storing it resets the allowance, so the allowance is never spent
-        // twice.
+        // Spend the allowance on the tail at `prompt_end` first. The next save computes its allowance from that tail's
+        // position, so the same tokens never count twice.
         others.sort_by_key(|end| *end != self.prompt_end);
         for end in others {
             let Some(left) = allowance.checked_sub(self.tail_bytes(end)) else {
@@ -79,15 +85,15 @@ impl SavePlan {
         due
     }
 
-    /// Bytes to write for the tail (state snapshot) at `end`. Beyond the prompt, this includes the KV blocks of the
-    /// generated tokens.
+    /// Bytes to write for a tail (state snapshot) at position `end`. If `end` lies beyond the prompt, the result
+    /// includes the KV blocks of the generated tokens.
     fn tail_bytes(&self, end: u32) -> u64 {
         let start = end.min(self.prompt_end) / BLOCK_TOKENS * BLOCK_TOKENS;
         self.cost.checkpoint(end) + u64::from(end - start) * self.cost.token
     }
 
-    /// Whether a prompt is a later turn of this conversation. After a new user message, only the tokens up to the
-    /// previous one must match, since templates may rewrite the tool calls between them.
+    /// Whether `prompt` is a later turn of the saved conversation. If `prompt` adds a user message, it only has to
+    /// match up to `question_end`, since chat templates may rewrite the tool calls that follow that position.
     pub(crate) fn is_continued_by(&self, prompt: Prompt<'_>) -> bool {
         let shared = match prompt.message_ends().0 > self.question_end {
             true => self.question_end,
@@ -97,8 +103,8 @@ impl SavePlan {
             && prompt.tokens.starts_with(&self.tokens[..shared as usize])
     }
 
-    /// Whether this save makes a stored tail (state snapshot) at `position` obsolete, because it belongs to an earlier
-    /// turn.
+    /// Whether this save makes the stored tail (state snapshot) at `position` obsolete. Tails of earlier turns are
+    /// obsolete, except at the end of the system prompt or of the last user message.
     pub fn supersedes(&self, position: u32) -> bool {
         let is_question = self.question_end < self.prompt_end && serves(position, self.question_end);
         let is_shared = is_question || self.system_end.is_some_and(|end| serves(position, end));
@@ -115,21 +121,23 @@ pub struct KvSource {
     pub checkpoint: Option<CheckpointId>,
 }
 
-/// The position up to which a sequence with `cached` tokens is restored from disk, if that saves enough prefill. The
-/// disk has the first `in_blocks` tokens in full KV blocks, and its last matching state snapshot is at `tail`.
+/// Returns how many leading tokens of a prompt to restore from disk, or `None` if that would save too little prefill
+/// over the `cached` tokens already in memory. The disk holds the first `in_blocks` tokens in full blocks, and `tail`
+/// is the position of the last matching tail. With `needs_tail`, the model can resume only at a tail.
 pub fn restore_target(needs_tail: bool, cached: u32, in_blocks: u32, tail: Option<u32>) -> Option<u32> {
     let target = tail.max((!needs_tail).then_some(in_blocks))?;
     (target >= cached + MIN_STATE_TOKENS).then_some(target)
 }
 
-/// How many tails (state snapshots) a turn of `len` tokens may save besides the one at its prompt's end. Together they
-/// take at most half the size of its KV.
+/// Maximum number of tails (state snapshots) that a turn of `len` tokens may save in addition to the tail at the end of
+/// its prompt. The additional tails may take at most half as many bytes as the turn's KV.
 fn further_tails(cost: RowCost, len: u32) -> usize {
     let tail_bytes = cost.checkpoint(len) + cost.token * u64::from(BLOCK_TOKENS);
     (cost.of(len.into()) / 2 / tail_bytes.max(1)) as usize
 }
 
-/// The longest reusable prefix of at most `limit` tokens among the rows from [`KvCache::sharing`].
+/// Length of the longest prefix, up to `limit` tokens, that can be resumed from one of `rows`. Each row is paired with
+/// the number of its leading tokens that match the prompt.
 fn longest_reusable(rows: &[(&Row, u32)], limit: u32) -> u32 {
     let lengths = rows.iter().map(|(row, common)| row.reusable(limit.min(*common)));
     lengths.max().unwrap_or(0)
@@ -150,7 +158,8 @@ impl KvCache {
         }
     }
 
-    /// Plans the save of a finished conversation turn. The first `prompt_len` of its tokens are the prompt.
+    /// Plans which prefixes of a finished turn to save to disk. `turn.tokens` holds `prompt_len` prompt tokens,
+    /// followed by the generated reply.
     pub(crate) fn plan_save(&self, turn: Prompt<'_>, prompt_len: u32) -> Option<SavePlan> {
         // A prompt without chat messages may be an editor's code completion, which is not worth saving unless it is
         // long.
@@ -201,8 +210,8 @@ impl KvCache {
         longest_reusable(&self.sharing(model, salt, tokens), u32::MAX)
     }
 
-    /// Finds the KV of `tokens` in memory. With `is_tail`, the recurrent states and sliding windows at their end must
-    /// be available too.
+    /// Finds a row in memory that holds the KV of `tokens`. If `is_tail` is set, the row must also be able to supply
+    /// the recurrent states and sliding windows as they were after the last of these tokens.
     pub(crate) fn source(
         &self,
         model: &ModelName,
@@ -222,7 +231,7 @@ impl KvCache {
         })
     }
 
-    /// Bytes of the KV rows that are running or cached and unexpired, with their checkpoints.
+    /// Total bytes of all running rows and all unexpired cached rows, including their checkpoints.
     fn warm_bytes(&self, now: Duration) -> u64 {
         let is_warm = |row: &&Row| row.is_running || row.expiry() > now;
         let bytes = |row: &Row| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
@@ -236,8 +245,8 @@ impl KvCache {
             && (self.cached_prefix(prompt) as usize) < prompt.tokens.len() / 2
     }
 
-    /// Whether a prompt may cause the partial eviction of unexpired rows by the time it finishes. That would lose their
-    /// unsaved state snapshots.
+    /// Whether running this prompt to completion may truncate unexpired cached rows or drop their checkpoints.
+    /// Snapshots that are not yet on disk would then be lost.
     pub(crate) fn may_trim_rows(&self, prompt: Prompt<'_>, size: RowSize, now: Duration) -> bool {
         let rows = self.sharing(prompt.model, prompt.salt, prompt.tokens);
         let cached = longest_reusable(&rows, u32::MAX);
@@ -246,14 +255,14 @@ impl KvCache {
         let last_turns =
             rows.iter().filter(|(row, common)| row.is_continued_by(*common) && row.expiry() > now);
         let reused = last_turns.map(|(row, _)| row.size().bytes).max().unwrap_or(0);
-        // A row in a shared slab counts twice, since it is copied when it is cached.
+        // A row in a shared allocation (slab) counts twice, since caching it later requires a copy.
         let row = if size.is_own { size.bytes } else { 2 * size.bytes };
         (self.is_under_pressure && size.is_own)
             || self.warm_bytes(now) + row + checkpoints > self.budget + reused
     }
 
-    /// A clone of the cache after a budget change or the onset of memory pressure, to preview the evictions. `None` if
-    /// neither can evict anything.
+    /// Previews the evictions caused by a new budget or by the start of memory pressure: returns a clone of the cache
+    /// with the change applied. Returns `None` if the change cannot evict anything.
     pub(crate) fn shrunk(&self, budget: u64, begins_pressure: bool, now: Duration) -> Option<Self> {
         (begins_pressure || budget < self.allocated() + self.reserve).then(|| {
             let mut shrunk = self.clone();
@@ -263,15 +272,16 @@ impl KvCache {
         })
     }
 
-    /// Records that a restore is overwriting a running row's recurrent states and sliding windows. Only its checkpoints
-    /// stay valid.
+    /// Marks a running row's recurrent states and sliding windows as invalid while a restore overwrites them. The row's
+    /// checkpoints stay valid.
     pub(crate) fn invalidate_states(&mut self, id: RowId) {
         if let Some(row) = self.rows.get_mut(&id) {
             (row.has_valid_state, row.ring_start) = (false, u32::MAX);
         }
     }
 
-    /// Records that the KV of `tokens` was restored into a running row. They must extend the row's previous tokens.
+    /// Records that a restore has finished and a running row now holds the KV of `tokens`. `tokens` must start with the
+    /// row's previous tokens.
     pub(crate) fn note_restored(&mut self, id: RowId, tokens: &[u32]) {
         if let Some(row) = self.rows.get_mut(&id) {
             row.tokens.extend_from_slice(&tokens[row.tokens.len()..]);

@@ -1,5 +1,9 @@
 //! Evicts cached KV rows and checkpoints, the least valuable first. A long row is truncated before it is dropped
 //! entirely.
+//!
+//! A *row* is the KV buffer of one sequence; it is *long* above `MAX_SHARED_CAPACITY` tokens, and *short* otherwise. A
+//! cached row *expires* when its reuse becomes unlikely (`Row::expiry`). A *checkpoint* is a snapshot of a row's
+//! recurrent (Mamba-style) states and sliding windows. *Batch* is the lowest priority class.
 
 use std::time::Duration;
 
@@ -10,12 +14,14 @@ use super::{KvCache, LONG_CAPACITY_STEP, SHORT_RESERVE_DIVISOR};
 use crate::kv_pool::RowId;
 use crate::row_cost::CAPACITY_STEP;
 
-/// Most cached KV rows. Every new prompt is compared with each of them, and Metal limits the number of buffers.
+/// Maximum number of cached KV rows. Every new prompt is compared with each row, and Metal limits the number of
+/// buffers.
 const MAX_CACHED_ROWS: usize = 256;
-/// Most bytes of cached short KV rows, so that an editor's completions do not fill a large budget.
+/// Maximum total size of cached short KV rows, so that an editor's many code completions do not fill a large budget.
 const MAX_SHORT_BYTES: u64 = 2 << 30;
 
-/// Which cached KV may be evicted. `source` is a row whose prefix is about to be copied.
+/// Selects which cached rows may be evicted to free memory. `source` is the row from which the caller is about to copy
+/// a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reclaim {
     /// Only rows past their [expiry](Row::expiry), except `source`.
@@ -25,7 +31,7 @@ pub(super) enum Reclaim {
 }
 
 impl KvCache {
-    /// Frees memory until `bytes` more fit the budget, and returns whether they do.
+    /// Evicts cached KV until an allocation of `bytes` fits in the budget. Returns whether it fits.
     pub(super) fn reclaim(&mut self, bytes: u64, reclaim: Reclaim, now: Duration) -> bool {
         if bytes > 0 && self.running_bytes() + bytes > self.budget {
             return false;
@@ -56,7 +62,8 @@ impl KvCache {
             return true;
         }
 
-        // While batch fills its guaranteed slots, its cached KV is evicted before any that a user would miss.
+        // While at least `GUARANTEED_BATCH_SLOTS` batch sequences run, evict unprotected rows and cached batch rows
+        // before users' conversations (`Row::is_protected`).
         if protects
             && matches!(reclaim, Reclaim::All { .. })
             && (self.pool.shrink(100, 0)
@@ -85,7 +92,8 @@ impl KvCache {
         rows.map(|(_, row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary)).sum()
     }
 
-    /// Evicts cached rows that are also saved on disk, until `bytes` more fit the budget.
+    /// Evicts cached rows that are also saved on disk, until an allocation of `bytes` fits in the budget or no such row
+    /// is left.
     pub(crate) fn evict_on_disk(&mut self, bytes: u64, now: Duration) {
         while self.allocated() + bytes > self.budget
             && let Some(victim) = self.least_valuable(&|_, row| row.is_on_disk)
@@ -112,7 +120,8 @@ impl KvCache {
         most.map(|(_, id, index)| self.drop_checkpoint(id, index)).is_some()
     }
 
-    /// Frees about `deficit` bytes of a cached KV row, or the whole row.
+    /// Frees about `deficit` bytes from a long cached row by truncating it or dropping a checkpoint. Removes the whole
+    /// row if it is short or superseded, or if too little of it would remain.
     fn evict(&mut self, id: RowId, deficit: u64, now: Duration) {
         let row = &self.rows[&id];
         if !row.is_long() || row.is_superseded {
@@ -123,7 +132,7 @@ impl KvCache {
         {
             return self.drop_checkpoint(id, index);
         }
-        // Truncating copies the row, so an expired row loses a large part at once to make that rare.
+        // Every truncation copies the row. So cut at least a quarter off an expired row, to need fewer truncations.
         let least = match row.expiry() <= now {
             true => row.slot.capacity / 4,
             false => LONG_CAPACITY_STEP / 2,
@@ -138,8 +147,9 @@ impl KvCache {
         self.resize(id, len.next_multiple_of(CAPACITY_STEP));
     }
 
-    /// Under memory pressure, only two unexpired long rows stay cached: the latest and the longest, such as a
-    /// sub-agent's and its parent's. Short rows are limited to their reserved share of the budget.
+    /// Records whether the system is under memory pressure. Under pressure, at most two unexpired long rows stay
+    /// cached: the most recently used and the longest (for example, a sub-agent's and its parent's). Cached short rows
+    /// are then limited to `budget / SHORT_RESERVE_DIVISOR` bytes.
     pub(crate) fn set_pressure(&mut self, is_under_pressure: bool, now: Duration) {
         self.is_under_pressure = is_under_pressure;
         self.limit_cached(now);
@@ -160,7 +170,8 @@ impl KvCache {
         loop {
             let short = self.cached().filter(|(_, row)| !row.is_long());
             let bytes = |(_, row): (RowId, &Row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
-            // A batch job's many requests must not evict users' conversations, so its rows go first.
+            // Evict batch rows first while batch fills its guaranteed slots, so that a job's many requests do not push
+            // users' conversations out of the cache.
             let of_batch = || self.least_valuable(&|_, row| row.class == Class::Batch && !row.is_long());
             let of_full_batch = || self.is_batch_full().then(of_batch).flatten();
             let victim = if short.map(bytes).sum::<u64>() > short_limit {

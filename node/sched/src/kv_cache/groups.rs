@@ -1,8 +1,9 @@
-//! Groups short KV rows with recurrent states into shared slabs.
+//! Groups short KV rows with recurrent (Mamba-style) states into shared slabs. A *row* is the KV buffer of one
+//! sequence, and a *slab* is an allocation that holds one or more rows.
 //!
-//! A step that updates only some states of a slab makes MLX copy all of them. So such a row prefills in a slab of its
-//! own, and then joins a *group* of rows that run in the same steps: the decoding rows of its class. A group's slab
-//! never has an unused row.
+//! If a step (forward pass) updates the states of only some rows in a slab, MLX copies the states of all of them. So a
+//! row with recurrent states is prefilled in a slab of its own, and then joins a *group*: a slab of decoding rows of
+//! the same priority class, which run in the same steps. A group's slab never has an unused row.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use super::KvCache;
 use super::eviction::Reclaim;
 use crate::kv_pool::{KvOp, RowId, SlabId};
 
-/// Most rows in one group's slab. A whole group can then piggyback on a more urgent step, and little is copied when a
-/// row joins or leaves.
+/// Maximum number of rows in a group's slab. Kept small so that a whole group can be added to a step of higher-priority
+/// requests, and so that resizing the slab copies little when a row joins or leaves.
 const MAX_GROUP_ROWS: u32 = GUARANTEED_BATCH_SLOTS;
 
 impl KvCache {
@@ -35,13 +36,13 @@ impl KvCache {
 
         self.pool.resize(&model, slab, rows + 1, from.capacity, cost);
         let to = self.pool.occupy(&model, slab, id);
-        // Copy the whole capacity, since a pipelined step may already have written beyond the known tokens.
+        // Copy the row's whole capacity, since a step that is still in flight may have written KV beyond `row.tokens`.
         self.pool.push(&model, KvOp::Copy { from, to, tokens: from.capacity });
         self.set_slot(id, to);
         self.vacate(&model, from);
     }
 
-    /// The fullest group that a row may join: its number of rows, and its slab.
+    /// Finds the largest group that row `id` can join, and returns that group's row count and slab.
     fn fullest_open_group(&self, id: RowId) -> Option<(u32, SlabId)> {
         let row = &self.rows[&id];
         let peers = self.rows.values().filter(|other| {

@@ -1,5 +1,8 @@
-//! Limits the memory of batch sequences in overflow slots, those beyond `GUARANTEED_BATCH_SLOTS`. They may evict
-//! anything except *protected* rows: cached KV that a user would miss (`Row::is_protected`).
+//! Keeps large batch jobs from evicting users' cached conversations.
+//!
+//! Batch (the lowest priority class) may always run `GUARANTEED_BATCH_SLOTS` sequences. Further batch sequences run in
+//! *overflow* slots, and must not evict *protected* rows. A *row* is the KV buffer of one sequence. A cached non-batch
+//! row is protected if it was used recently, or is the only copy of a long conversation (`Row::is_protected`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use super::{KvCache, Prompt};
 use crate::kv_pool::RowId;
 
 impl KvCache {
-    /// Whether batch fills all its guaranteed slots, so that it must not evict users' cached conversations for more.
+    /// Whether at least `GUARANTEED_BATCH_SLOTS` batch sequences are running, so that any further one would overflow.
     pub(super) fn is_batch_full(&self) -> bool {
         self.running_batch_rows() >= GUARANTEED_BATCH_SLOTS
     }
@@ -20,13 +23,14 @@ impl KvCache {
         self.rows.values().filter(|row| row.is_running && row.class == Class::Batch).count() as u32
     }
 
-    /// Whether `bytes` more fit without evicting a protected row, one that a user would miss.
+    /// Whether an allocation of `bytes` fits in the budget without evicting a protected row.
     pub(crate) fn fits_beside_protected(&self, bytes: u64, now: Duration) -> bool {
         self.pinned_bytes(now, |_| true) + bytes <= self.budget
     }
 
-    /// Bytes that allocating `bytes` for a prompt would evict from protected rows. The prompt's own previous turn does
-    /// not count, since its row is reused.
+    /// Returns how many bytes are missing to allocate `bytes` for `prompt` while keeping all running and protected
+    /// rows. A long row that holds the previous turn of the same conversation counts as free, since the prompt reuses
+    /// it.
     pub(crate) fn shortfall(&self, prompt: Prompt<'_>, bytes: u64, now: Duration) -> u64 {
         let is_its_own = |row: &Row| {
             row.is_long()
@@ -36,15 +40,15 @@ impl KvCache {
         (self.pinned_bytes(now, |row| !is_its_own(row)) + bytes).saturating_sub(self.budget)
     }
 
-    /// Whether a running row may allocate `bytes` for an optional copy or checkpoint. While batch uses overflow slots,
-    /// it must evict no protected row for that.
+    /// Whether the running row `id` may allocate `bytes` for an optional copy or checkpoint. Returns `false` only for a
+    /// batch row, when overflow slots are in use and the allocation would evict a protected row.
     pub(super) fn may_take(&self, id: RowId, bytes: u64, now: Duration) -> bool {
         let is_overflow =
             self.rows[&id].class == Class::Batch && self.running_batch_rows() > GUARANTEED_BATCH_SLOTS;
         !is_overflow || self.fits_beside_protected(bytes, now)
     }
 
-    /// Bytes of the running and the protected KV rows for which `counts` holds, with their checkpoints.
+    /// Total bytes of the running rows and protected rows that pass the `counts` filter, including their checkpoints.
     fn pinned_bytes(&self, now: Duration, counts: impl Fn(&Row) -> bool) -> u64 {
         let (mut bytes, mut checkpoints) = (0, BTreeMap::new());
         for row in self.rows.values().filter(|row| (row.is_running || row.is_protected(now)) && counts(row)) {

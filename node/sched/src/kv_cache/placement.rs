@@ -1,4 +1,8 @@
 //! Gives an admitted sequence its KV row, filled with the longest cached prefix of its tokens.
+//!
+//! A *row* is the contiguous KV buffer of one sequence, and a *slab* is an allocation that holds one or more rows. A
+//! *checkpoint* is a snapshot of a row's recurrent (Mamba-style) states and sliding windows at one token position. A
+//! *turn* is one request of a conversation. Only prompts with the same *salt* (tenant key) share prefixes.
 
 use std::time::Duration;
 
@@ -15,19 +19,20 @@ use crate::row_cost::RowCost;
 
 /// Number of recent prompts that a new one is compared with, to detect shared prefixes.
 const HISTORY_PROMPTS: usize = 64;
-/// Leading tokens of each recent prompt that are kept for comparison. Longer shared prefixes are found in the cached KV
-/// rows.
+/// Number of leading tokens that are remembered from each recent prompt. A longer shared prefix is detected only by
+/// comparison with the KV rows or the queued prompts.
 const HISTORY_TOKENS: usize = 4096;
-/// Most rows that are added to a shared slab at once.
+/// Maximum number of rows by which a shared slab grows in one resize.
 const MAX_SLAB_GROWTH: u32 = 32;
 
-/// The tokens of a sequence, as the cache sees them.
+/// A sequence's tokens, with the metadata needed to look them up in the prefix cache.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Prompt<'a> {
     pub(crate) model: &'a ModelName,
     pub(crate) salt: u64,
     pub(crate) tokens: &'a [u32],
-    /// Ascending lengths of prefixes that later prompts are expected to share.
+    /// Token positions where the system prompt, the last user message and the last message end, in ascending order.
+    /// Later prompts are expected to share these prefixes. Empty if the prompt is not a chat.
     pub(crate) boundaries: &'a [u32],
     pub(crate) images: &'a [ImageSpan],
     /// Whether a cached prefix may be reused instead of being computed.
@@ -35,8 +40,8 @@ pub(crate) struct Prompt<'a> {
 }
 
 impl Prompt<'_> {
-    /// The ends of the last user message and of the last message, for [`Row::question_end`] and
-    /// [`Row::last_message_end`].
+    /// Returns the token positions where the last user message and the last message end. For a prompt without chat
+    /// messages, both are estimated as 15/16 of its length.
     pub(super) fn message_ends(&self) -> (u32, u32) {
         let nearly_all = (self.tokens.len() - self.tokens.len() / 16) as u32;
         let last = self.boundaries.last().copied().unwrap_or(nearly_all);
@@ -84,7 +89,7 @@ pub(crate) struct RowOwner {
     pub(crate) is_editors: bool,
     /// Whether this is the sequence's first admission.
     pub(crate) is_new: bool,
-    /// Lengths of the prefixes that the sequence shares with those queued behind it.
+    /// Lengths of the prefixes that this sequence has in common with sequences still waiting in the queue.
     pub(crate) shared_with_waiting: Vec<u32>,
 }
 
@@ -104,15 +109,15 @@ struct Hit {
     row: RowId,
     /// Length of the common prefix.
     common: u32,
-    /// The part of the common prefix that can be reused. Recurrent states and sliding windows need a checkpoint at its
-    /// end.
+    /// Number of tokens of the common prefix whose KV can be reused. May be less than `common`, for example when a
+    /// model with recurrent states or sliding windows has to resume from an earlier checkpoint.
     reusable: u32,
     is_next_turn: bool,
 }
 
 impl KvCache {
-    /// Matches a prompt against all KV rows with its model and salt. The last token is excluded, since it must be
-    /// computed to get logits.
+    /// Matches a prompt against all KV rows with the same model and salt. The prompt's last token is never matched,
+    /// since it must be computed to get logits.
     fn hits(&self, prompt: Prompt<'_>) -> impl Iterator<Item = Hit> {
         let tokens = &prompt.tokens[..prompt.tokens.len().saturating_sub(1)];
         let is_peer = move |row: &Row| prompt.reads_cache && row.is_in_scope(prompt.model, prompt.salt);
@@ -137,8 +142,8 @@ impl KvCache {
         self.best_hit(prompt).map_or(0, |hit| hit.reusable)
     }
 
-    /// Returns the [`KvCache::cached_prefix`] of a queued prompt, and refreshes the row of its previous turn so that it
-    /// is not evicted during the wait.
+    /// Returns the [`KvCache::cached_prefix`] of a queued prompt. If the matching row holds the conversation's previous
+    /// turn, also marks that row as just used, so that it is unlikely to be evicted while the prompt waits.
     pub(crate) fn expect(&mut self, prompt: Prompt<'_>, now: Duration) -> u32 {
         let Some(hit) = self.best_hit(prompt) else {
             return 0;
@@ -149,8 +154,8 @@ impl KvCache {
         hit.reusable
     }
 
-    /// Records a new prompt, and returns the length of the prefix that it shares with other conversations. This finds
-    /// system prompts, templates and instructions without configuration.
+    /// Adds a new prompt to the history of recent prompts, and returns the length of the prefix that it shares with
+    /// other conversations. This detects common system prompts, templates and instructions without configuration.
     fn branch_point(&mut self, prompt: Prompt<'_>, hits: &[Hit], waiting: &[u32]) -> u32 {
         let Some(model) = self.models.get_mut(prompt.model) else {
             return 0;
@@ -168,8 +173,8 @@ impl KvCache {
         if hits.iter().max_by_key(|hit| hit.common).is_some_and(|hit| hit.is_next_turn && hit.reusable > 0) {
             return 0;
         }
-        // Some prompts match for a few more tokens by chance. Choose the shortest of the nearly longest matches, so
-        // that one checkpoint serves them all.
+        // Some prompts match a few tokens past the real shared prefix by chance. Among the matches just short of the
+        // longest, choose the shortest, so that all those prompts can reuse a single checkpoint.
         let longest = shared.iter().copied().max().unwrap_or(0);
         let near =
             shared.into_iter().filter(|common| *common >= MIN_BRANCH_TOKENS && serves(*common, longest));
@@ -209,7 +214,7 @@ impl KvCache {
         Placement { row: id, cached: row.len(), branch }
     }
 
-    /// Gives a pipeline stage an empty KV row, sized for only its layers.
+    /// Allocates an empty KV row for one stage of a pipeline-parallel model, sized for that stage's layers only.
     pub(crate) fn place_stage(
         &mut self,
         prompt: Prompt<'_>,
@@ -245,8 +250,8 @@ impl KvCache {
         self.rewind(hit.row, hit.reusable);
         self.rows.entry(hit.row).and_modify(|row| row.is_running = true);
         let had = self.size_of(hit.row);
-        // Admission accounted only for `size`. A slightly larger row is kept anyway while memory is plentiful, since
-        // shrinking copies it.
+        // Admission budgeted only `size` for this row. If the reused row is slightly larger and memory is plentiful,
+        // keep its capacity anyway, since shrinking a row requires a copy.
         let tolerates_excess = had.capacity <= size.capacity + LONG_CAPACITY_STEP
             && 2 * self.running_bytes() <= self.budget
             && size.reserve == 0;
@@ -258,14 +263,16 @@ impl KvCache {
         hit.row
     }
 
-    /// Allocates a KV row, evicting `source` last, and copies in the best prefix that is still cached afterwards.
+    /// Allocates a new KV row, and fills it with the longest prefix that is still cached after the allocation. `source`
+    /// is the cached row that the caller expects to copy from, so it is evicted last.
     fn new_row(&mut self, prompt: Prompt<'_>, size: RowSize, source: Option<RowId>, now: Duration) -> RowId {
         self.last_row += 1;
         let id = self.last_row;
         let slot = self.allocate(prompt.model, id, size, source, now);
         let mut row = prompt.empty_row(self.cost(prompt.model), slot, now);
         let hit = self.best_hit(prompt);
-        // Without a hit, nothing needs clearing: rows with recurrent states are freshly allocated, and so are zeroed.
+        // Without a cache hit the row needs no clearing. Only recurrent states must start at zero, and a row with them
+        // always gets a newly allocated, zeroed slab.
         if let Some(hit) = hit {
             self.copy_prefix(hit, &mut row);
         }
@@ -291,7 +298,8 @@ impl KvCache {
         };
         let (rows, used) = self.pool.rows(model, slab);
         if rows == used {
-            // Growing copies the slab, so double it if that evicts only expired rows.
+            // Growing a slab copies it, so double its rows to make growth rare. Add just one row if doubling would
+            // evict cached rows that have not expired.
             let doubled = rows.clamp(1, MAX_SLAB_GROWTH);
             let has_room =
                 doubled > 1 && self.reclaim(u64::from(doubled) * size.bytes, Reclaim::Cold { source }, now);

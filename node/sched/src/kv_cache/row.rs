@@ -1,4 +1,8 @@
 //! Tracks a KV row, the KV buffer of a sequence: its tokens, and the lengths to which it can be rolled back.
+//!
+//! A row is *running* while its sequence runs, and is then *cached* for prefix reuse. Recurrent (Mamba-style) states
+//! and sliding windows cannot simply be truncated, so rolling them back needs a *checkpoint*: a snapshot of both at one
+//! token position. A *turn* is one request of a conversation.
 
 use std::time::Duration;
 
@@ -8,14 +12,14 @@ use super::{MAX_SHARED_CAPACITY, RowSize};
 use crate::kv_pool::{CheckpointId, KvSlot, SlabId};
 use crate::row_cost::RowCost;
 
-/// The reason for a checkpoint, the least valuable first.
+/// The reason why a checkpoint was taken. Checkpoints of a lower rank are dropped first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
-    /// A periodic checkpoint, or one at a message boundary of an earlier turn.
+    /// Taken at a fixed token interval, or at the end of a chat message in an earlier turn.
     Periodic,
-    /// End of a prefix that another conversation shares.
+    /// Taken at the end of a prefix that another conversation shares.
     Branch,
-    /// A message boundary of the latest prompt.
+    /// Taken at the end of a chat message in the latest prompt.
     Boundary,
 }
 
@@ -26,16 +30,18 @@ pub(super) struct Checkpoint {
     pub(super) rank: Rank,
 }
 
-/// A checkpoint stands in for positions up to this many tokens after it, since recomputing them is cheaper than another
-/// checkpoint.
+/// No new checkpoint is taken within this many tokens after an existing checkpoint. Recomputing so few tokens is
+/// cheaper than storing a second snapshot.
 const MIN_CHECKPOINT_DISTANCE: u32 = 32;
 /// The engine may pad a prefill chunk to a multiple of this many tokens.
 const MAX_PADDING: u32 = 64;
-/// Extra cache lifetime of KV rows that are long or have had a follow-up turn. An editor's completions, one a second,
-/// must not evict a conversation while its user reads the answer.
+/// Time for which a cached row stays unexpired after its last use, if the row is long or its conversation has had a
+/// follow-up turn. This keeps an editor's code completions, which arrive every second, from evicting a conversation
+/// while the user reads the answer.
 const CONVERSATION_LIFETIME: Duration = Duration::from_secs(600);
-/// Time for which batch sequences in overflow slots may not evict a cached chat that is short or also on disk. Without
-/// a limit, a day's chats would confine every nightly job to its guaranteed slots.
+/// Time after its last use for which a cached chat is protected from eviction by batch sequences beyond
+/// `GUARANTEED_BATCH_SLOTS`. A long chat that is not on disk stays protected afterwards. Without a time limit, the
+/// day's chats would hold the memory all night and keep batch jobs from running more sequences.
 const CHAT_PROTECTION: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone)]
@@ -46,24 +52,26 @@ pub(super) struct Row {
     pub(super) slot: KvSlot,
     /// The tokens whose KV the row holds.
     pub(super) tokens: Vec<u32>,
-    /// First position that is still in the ring buffers of sliding-window layers.
+    /// Earliest token position whose KV has not yet been overwritten in the ring buffers of sliding-window layers.
     pub(super) ring_start: u32,
     /// Whether the recurrent states correspond exactly to the end of `tokens`.
     pub(super) has_valid_state: bool,
     /// Snapshots of recurrent states and sliding windows, by ascending position.
     pub(super) checkpoints: Vec<Checkpoint>,
-    /// Class of the row's current or last sequence.
+    /// Priority class of the sequence that uses this row, or that used it last.
     pub(super) class: Class,
     pub(super) is_editors: bool,
     /// Whether the row's prompt consists of chat messages.
     pub(super) is_chat: bool,
     pub(super) is_running: bool,
-    /// Whether the row has begun to decode in a [group](SlabId::Group) slab, which other decoding rows may then join.
+    /// Whether the row is in a [group](SlabId::Group) slab and its sequence has begun to decode. Other decoding rows
+    /// may then move into the same slab.
     pub(super) is_decoding: bool,
-    /// End of the last message. A prompt that shares this many tokens is the conversation's next turn, so the rest of
-    /// the row can be discarded.
+    /// Token position where the last message of this row's prompt ends, before the generated reply. A new prompt that
+    /// matches up to here counts as the conversation's next turn, and may overwrite the rest of the row.
     pub(super) last_message_end: u32,
-    /// End of the last user message. A prompt that shares this many tokens probably belongs to the same conversation.
+    /// Token position where the last user message of this row's prompt ends. A new prompt that matches up to here
+    /// probably belongs to the same conversation.
     pub(super) question_end: u32,
     pub(super) used: Duration,
     pub(super) was_continued: bool,
@@ -100,7 +108,7 @@ impl Row {
         !self.is_running && common >= self.last_message_end.min(self.len())
     }
 
-    /// Time until which the row is expected to be reused. The row with the earliest expiry is evicted first.
+    /// Time until which this cached row is likely to be reused. The row with the earliest expiry is evicted first.
     pub(super) fn expiry(&self) -> Duration {
         match (self.is_superseded, self.was_continued || self.is_long()) {
             (true, _) => Duration::ZERO,
@@ -109,14 +117,15 @@ impl Row {
         }
     }
 
-    /// Whether a user would miss this cached row: it was used recently, or is the only copy of a long conversation.
+    /// Whether batch sequences beyond `GUARANTEED_BATCH_SLOTS` must not evict this cached row. A non-batch row is
+    /// protected if it was used recently, or holds the only copy of a long conversation.
     pub(super) fn is_protected(&self, now: Duration) -> bool {
         let lifetime = if self.is_chat { CHAT_PROTECTION } else { CONVERSATION_LIFETIME };
         let is_missed = now < self.used + lifetime || (self.is_long() && !self.is_on_disk);
         self.class != Class::Batch && !self.is_superseded && is_missed
     }
 
-    /// Whether the row can be resumed after its first `len` tokens without restoring a checkpoint.
+    /// Whether a sequence can resume from the row's first `len` tokens without restoring a checkpoint.
     pub(super) fn can_truncate(&self, len: u32) -> bool {
         if self.is_running && !self.cost.is_truncatable(self.slot.capacity) {
             // A running step may be overwriting the row's recurrent states and sliding windows.

@@ -1,5 +1,8 @@
-//! Decides which KV of a conversation turn on another node is copied to this node's disk. The parent module defines
-//! blocks and tails.
+//! Decides which KV to copy to this node's disk after a conversation turn (one request) has finished on another node.
+//!
+//! On disk, full-attention KV is stored in *blocks* of `BLOCK_TOKENS` tokens. A *tail* is the file that makes a prefix
+//! resumable: the KV after its last full block, and a *snapshot* of the recurrent (Mamba-style) states and sliding
+//! windows at its end. A *message boundary* is the token position where a chat message ends.
 
 #[cfg(test)]
 mod tests;
@@ -12,11 +15,12 @@ use crate::kv_cache::checkpoints::GENERATION_PROMPT_TOKENS;
 use crate::kv_cache::row::serves;
 use crate::row_cost::RowCost;
 
-/// Most tokens by which the copy of an active conversation may lag, for models with recurrent states or sliding
-/// windows. Writing their snapshot after every turn would wear the disk.
+/// Maximum number of tokens by which the disk copy may lag behind an active conversation, for models with recurrent
+/// states or sliding windows. Writing a snapshot after every turn would wear out the disk.
 pub const MAX_UNCOPIED_TOKENS: u32 = 4096;
-/// A request starts this many tokens before the first wanted prefix end. The source offers only prefixes that add a few
-/// hundred tokens, and its checkpoint may lie slightly before the wanted position.
+/// A fetch starts at least this many tokens before the end of the shortest prefix it asks for. The other node serves a
+/// prefix only if it ends `MIN_STATE_TOKENS` or more after the start of the fetch, and that node's snapshot may lie
+/// slightly before the requested position.
 const OFFER_MARGIN: u32 = MIN_STATE_TOKENS + BLOCK_TOKENS / 8;
 
 /// A conversation turn that has finished on another node.
@@ -27,7 +31,8 @@ pub struct CopiedTurn<'a> {
     /// The prompt and the generated tokens.
     pub tokens: &'a [u32],
     pub prompt_len: u32,
-    /// See [`pomona_common::Hints::boundaries`].
+    /// Token positions where the system prompt, the last user message and the last message end; see
+    /// [`pomona_common::Hints::boundaries`].
     pub boundaries: &'a [u32],
     pub cost: RowCost,
     /// Whether the conversation is idle, so that the copy must not be deferred.
@@ -45,9 +50,10 @@ pub struct StoredPrefix<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CopyVerdict {
-    /// The disk lacks too few tokens to justify a fetch.
+    /// No fetch is needed: all or nearly all of the turn's KV is already on disk, or the turn is too short to copy.
     Complete,
-    /// The copy waits: KV blocks are useless without a state snapshot, which the next turn would supersede.
+    /// The fetch is postponed. This model cannot resume from KV blocks without a snapshot, and the conversation's next
+    /// turn would make a snapshot written now obsolete.
     Deferred,
     Fetch(CopyPlan),
 }
@@ -58,7 +64,8 @@ pub struct CopyPlan {
     pub from: u32,
     /// Lengths of the one to four prefixes to fetch, ascending.
     pub ends: Vec<u32>,
-    /// The equivalent local save, which tells which stored snapshots become obsolete.
+    /// The plan that would save the same prefixes if the turn had run on this node. Used to find the stored tails that
+    /// the copy makes obsolete.
     pub save: SavePlan,
 }
 
@@ -84,7 +91,8 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
     let end = if has_long_answer { len } else { prompt_end };
     let tolerance = (len / ANSWER_DIVISOR).min(BLOCK_TOKENS - 1);
     let restorable = stored.restorable(needs_tail);
-    // A stored prefix within the tolerance of `end` may still lack too many of the generated tokens.
+    // When the reply is not copied, `end` is the end of the prompt. So also check the lag behind the whole turn,
+    // including the reply.
     let is_within_bound = len.saturating_sub(restorable) <= MAX_UNCOPIED_TOKENS;
     if end < BLOCK_TOKENS || (restorable + tolerance >= end && is_within_bound) {
         return CopyVerdict::Complete;
@@ -108,7 +116,8 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
         true => checkpoints(&save, stored),
         false => Vec::from_iter((prompt_end % BLOCK_TOKENS > tolerance).then_some(prompt_end)),
     };
-    // Without recurrent states or sliding windows, a few tokens after the last full block are not worth a file.
+    // A model without recurrent states or sliding windows can resume from any full block. If only a few tokens follow
+    // the last full block, skip them instead of writing a tail file.
     let last = match needs_tail || end % BLOCK_TOKENS > tolerance {
         true => end,
         false => end / BLOCK_TOKENS * BLOCK_TOKENS,
@@ -125,9 +134,11 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
 /// The message boundaries at which to fetch state snapshots, for a model with recurrent states or sliding windows.
 fn checkpoints(save: &SavePlan, stored: StoredPrefix<'_>) -> Vec<u32> {
     let earlier = [save.system_end, Some(save.question_end)].into_iter().flatten();
-    // For boundaries that lie close together, the source has only one checkpoint, at the first of them.
+    // When message boundaries lie close together, the other node keeps a snapshot only at the first. So always fetch
+    // the boundaries just before `prompt_end`.
     let (mut ends, others): (Vec<u32>, Vec<u32>) = earlier.partition(|at| serves(*at, save.prompt_end));
-    // Skip boundaries within the stored blocks, since the source would send those blocks again.
+    // Skip message boundaries inside the blocks already on our disk. A fetch starts before its earliest snapshot, so
+    // the other node would resend those blocks.
     let is_new = |at: &u32| (stored.in_blocks.max(BLOCK_TOKENS)..save.prompt_end).contains(at);
     let further = further_tails(save.cost, save.tokens.len() as u32);
     let wanted = others.into_iter().filter(|at| is_new(at) && !stored.has_tail_for(*at));
