@@ -1,9 +1,19 @@
-//! State of the scheduler, and its interface.
+//! The scheduler's data and public methods.
 //!
-//! A sequence is [submitted](Scheduler::submit) to the queue of its class. In each iteration the engine then
-//! [admits](Scheduler::admit) waiting sequences to slots and KV rows, has a step [composed](Scheduler::compose), and
-//! reports it as [interrupted](Scheduler::interrupt) or [complete](Scheduler::complete), until the sequence
-//! [ends](Scheduler::end).
+//! The engine [submits](Scheduler::submit) each sequence to the queue of its priority *class*: interactive, background
+//! or batch. In each iteration it [admits](Scheduler::admit) waiting sequences, asks the scheduler to
+//! [compose](Scheduler::compose) a *step* (one forward pass), runs the step, and calls [`Scheduler::interrupt`] or
+//! [`Scheduler::complete`]. [`Scheduler::end`] removes a finished sequence.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | slot | Room for one running sequence. |
+//! | row | The contiguous KV buffer of one sequence. |
+//! | tier | A priority level within a class. |
+//! | time slice | The time that an interruptible step runs before more urgent work may take over. |
+//! | editor request | A request that its client marked as interactive, such as a code completion. |
+//! | agent request | A request that names no class. Such requests are interactive, but rank behind editor requests. |
+//! | batching window | A delay during which an idle class collects requests, in order to admit them together. |
 
 mod admission;
 mod agents;
@@ -43,7 +53,7 @@ use crate::sequence::{NewSequence, Phase, Sequence, SequenceId};
 use crate::step::Step;
 use crate::tier::Tier;
 
-/// Time after an editor's request during which another one is expected. It covers a pause in typing.
+/// For this long after an editor request, the scheduler expects another one. Long enough to span a pause in typing.
 const EDITOR_MEMORY: Duration = Duration::from_secs(30);
 
 /// Why the scheduler rejects a sequence.
@@ -56,7 +66,7 @@ pub enum Refusal {
     ContextExceeded { tokens: u32, context: u32 },
     #[error("queue of {capacity} is full")]
     QueueFull {
-        /// Number of sequences that may wait.
+        /// Maximum number of waiting sequences.
         capacity: usize,
         /// Seconds until the queue has room again, estimated from its recent throughput.
         retry_after_s: u32,
@@ -66,14 +76,15 @@ pub enum Refusal {
 /// What the engine should do next.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Decision {
-    /// Nothing waits and nothing runs.
+    /// No sequence can run, and no timer is pending.
     Idle,
-    /// Nothing to do before this time.
+    /// Nothing can run before this time. The string names the reason.
     WaitUntil(Duration, &'static str),
     Begin(Step),
-    /// Resume an interrupted step with its remaining sequences, in their old order, at their current KV locations.
+    /// Resume an interrupted step. Sequences that have ended or were preempted are removed from it. The others keep
+    /// their order, and their KV locations are up to date.
     Resume(Step),
-    /// Run the vision tower for one time slice, on an image of this sequence.
+    /// Run the vision encoder for one time slice, on an image of this sequence.
     Encode(SequenceId),
 }
 
@@ -92,21 +103,21 @@ pub struct Scheduler {
     queues: PerClass<QueueBound>,
     pub(crate) cache: KvCache,
     pub(crate) saves: disk::Saves,
-    /// Bytes for the temporary arrays of steps.
+    /// Memory budget for a step's temporary tensors, in bytes.
     scratch: u64,
     launch_limits: LaunchLimits,
     /// Each model's trained context length, in tokens.
     contexts: BTreeMap<ModelName, u32>,
     /// The latest time that the caller passed in.
     pub(crate) now: Duration,
-    /// Time until which editors' requests are expected to compete with others, so that prefill chunks stay small.
+    /// Prefill chunks stay small until this time, because an editor request recently competed with another request.
     contended_until: Duration,
-    /// Time until which another editor request is expected, so that agents' steps stay interruptible.
+    /// Another editor request is expected until this time. Meanwhile, steps of agent requests are interruptible.
     editor_active_until: Duration,
     pub(crate) sequences: BTreeMap<SequenceId, Sequence>,
-    /// Waiting sequences by class, ordered by their queue keys.
+    /// The queue of each class, as (sort key, id). The lowest key is at the front.
     pub(crate) waiting: PerClass<BTreeSet<(Duration, SequenceId)>>,
-    /// Sequences that were pushed out of a full queue, until the engine collects them.
+    /// Sequences that were dropped from a full queue to make room for another client. Cleared by `take_displaced`.
     displaced: Vec<SequenceId>,
     pub(crate) admissions: u64,
     /// The rate at which sequences leave each class's queue, for estimating waits.
@@ -121,7 +132,7 @@ pub struct Scheduler {
     is_short: bool,
     /// Interrupted steps, at most one per tier. Steps of the most urgent tier are never interrupted.
     pub(crate) parked: BTreeMap<Tier, Step>,
-    /// The sequence whose image the vision tower is encoding.
+    /// The sequence whose image the vision encoder is working on.
     pub(crate) encoding: Option<SequenceId>,
     pub(crate) stats: PerClass<ClassStats>,
 }
@@ -129,9 +140,9 @@ pub struct Scheduler {
 /// Counters of one class.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ClassStats {
-    /// Number of batches that were admitted while the class was idle.
+    /// Number of times that the class went from idle to running by admitting sequences.
     pub batches: u64,
-    /// How long each batching window since the last report delayed its first sequence.
+    /// For each batching window, how long its earliest request waited for admission. Cleared by `take_stats`.
     pub windows: Vec<Duration>,
 }
 
@@ -169,8 +180,8 @@ impl Scheduler {
         }
     }
 
-    /// Replaces the scheduling settings. Running sequences keep their slots, except batch sequences beyond the new
-    /// limit.
+    /// Replaces the scheduling settings. Batch sequences beyond the new slot limit are preempted; all other running
+    /// sequences keep their slots.
     pub fn set_knobs(&mut self, knobs: EngineKnobs) {
         self.cache.set_budget(knobs.kv_budget_bytes, self.now);
         self.knobs = knobs;
@@ -184,19 +195,19 @@ impl Scheduler {
         self.queues = PerClass::from_fn(|class| slos.class(class).queue_bound());
     }
 
-    /// Sets the duty cycle of batch steps, in percent. Between them the machine idles, unless other classes have work.
-    /// At 0, batch sequences are paused in place.
+    /// Limits batch-class steps to this percentage of the time. For the remaining time the machine idles, unless other
+    /// classes have work. At 0, batch sequences keep their slots and KV but do not advance.
     pub fn set_pace(&mut self, percent: u32) {
         self.pace.set(percent);
     }
 
-    /// Whether batch runs at a duty cycle below 100 %.
+    /// Whether batch-class work is limited to less than 100 % of the time.
     pub fn is_throttled(&self) -> bool {
         self.pace.is_throttled()
     }
 
-    /// The settings for admission: the current ones, with fewer slots while batch is throttled or memory is short.
-    /// Running sequences keep their slots.
+    /// The settings that admission uses: [`Self::knobs`], with lower slot limits while the batch class is throttled or
+    /// the system is short of memory. The lower limits do not preempt running sequences.
     pub fn paced_knobs(&self) -> EngineKnobs {
         self.knobs.entered(self.pace.slots(), self.is_short)
     }
@@ -206,14 +217,14 @@ impl Scheduler {
         &self.knobs
     }
 
-    /// Adds a model with the KV cache cost of its sequences.
+    /// Registers a model. `cost` gives the KV memory that a sequence needs, and `context` the trained context length.
     pub fn add_model(&mut self, model: ModelName, cost: impl Into<RowCost>, context: u32) {
         self.cache.add_model(model.clone(), cost.into());
         self.chunks.insert(model.clone(), ChunkSizes::default());
         self.contexts.insert(model, context);
     }
 
-    /// Removes a model. Ends its sequences, and returns them.
+    /// Removes a model and ends its sequences. Returns their ids.
     pub fn remove_model(&mut self, model: &ModelName) -> Vec<SequenceId> {
         let ended: Vec<SequenceId> = self
             .sequences
@@ -256,7 +267,7 @@ impl Scheduler {
         waiting.insert((queue_key, new.id));
 
         let (id, sequence) = (new.id, Sequence::waiting(new, context, queue_key, now, longest_wait));
-        // An editor's next request is likely to follow.
+        // Editor requests come in series as the user types, so expect another one soon.
         if sequence.is_editors() {
             self.editor_active_until = now + EDITOR_MEMORY;
         }
@@ -265,15 +276,18 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Makes room for a new sequence in its queue. Returns the sequence's queue timeout.
+    /// Checks that the queue has room for a new sequence. If the queue is full, drops another client's sequence where
+    /// fair sharing allows that. Returns the new sequence's queue timeout.
     fn make_room(&mut self, new: &NewSequence, now: Duration) -> Result<Duration, Refusal> {
-        // Waiting sequences of less urgent classes do not count against the limit, since they may be paused for long.
+        // Count only sequences that are at least as urgent as the new one. Less urgent classes may be paused for a long
+        // time, and their backlog must not cause a rejection.
         let slot_class = SlotClass::of(new.class, new.is_unmarked, &new.caching);
         let ahead = self.waiting.up_to(new.class).iter().flatten();
         let waiting = ahead
             .filter(|(_, id)| slot_class != SlotClass::Editor || self.sequences[id].is_editors())
             .count();
-        // A sequence that failed over from another node was already accepted, so it gets the most generous limits.
+        // A sequence that failed over from another node was already accepted there, so it gets the largest queue
+        // capacity and the longest timeout.
         let queue = if new.begun {
             QueueBound { capacity: limits::QUEUE.capacity, wait: new.class.max_wait() }
         } else {
@@ -292,7 +306,7 @@ impl Scheduler {
         Ok(queue.wait)
     }
 
-    /// Ends the sequences that other callers pushed out of a full queue, and returns them.
+    /// Ends the sequences that were dropped from a full queue to make room for another client. Returns their ids.
     pub fn take_displaced(&mut self) -> Vec<SequenceId> {
         let mut displaced = std::mem::take(&mut self.displaced);
         displaced.retain(|id| self.sequences.contains_key(id));
@@ -322,7 +336,8 @@ impl Scheduler {
         }
     }
 
-    /// Releases a sequence's KV row, caching it if `keeps_row`, and removes the sequence from any interrupted step.
+    /// Releases a sequence's KV row, and removes the sequence from any interrupted step. The row moves to the prefix
+    /// cache if `keeps_row` is set, and is freed otherwise.
     pub(crate) fn vacate(&mut self, id: SequenceId, keeps_row: bool) {
         let Some(sequence) = self.sequences.get_mut(&id) else {
             return;
@@ -331,13 +346,13 @@ impl Scheduler {
             return;
         };
         sequence.is_restoring = false;
-        // An interrupted step continues without this sequence, or is dropped if it has no other.
+        // An interrupted step continues without this sequence. A step with no sequences left is dropped.
         let mut interrupted = None;
         for step in self.parked.values_mut() {
             interrupted = step.rows.extract_if(.., |work| work.id == id).last().or(interrupted);
         }
         self.parked.retain(|_, step| !step.rows.is_empty());
-        // Tell the cache what a pipelined or interrupted step has already written into the row.
+        // A step that was launched early or interrupted has already written to the row, so update the cache's record.
         if std::mem::take(&mut sequence.is_ahead) {
             self.cache.advance(row, &sequence.tokens);
         } else if let Some(work) = interrupted {
@@ -350,16 +365,16 @@ impl Scheduler {
         }
     }
 
-    /// Records that the engine has already fed a sequence's last token, in a decode step that it queued ahead
-    /// (pipelined).
+    /// Records that the engine has launched the sequence's next decode step early, before the scheduler composed it.
+    /// That step writes the KV of the sequence's last token.
     pub fn note_ahead(&mut self, id: SequenceId) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
             sequence.is_ahead = sequence.phase == Phase::Decode;
         }
     }
 
-    /// Whether a sequence needs steps to run in order to advance: it is running or waits for memory, and its class is
-    /// not paused.
+    /// Whether the engine should be making progress on a sequence: the sequence is running or waiting for KV memory,
+    /// and its class is not paused.
     pub fn is_served(&self, id: SequenceId) -> bool {
         self.sequences.get(&id).is_some_and(|sequence| {
             let is_paused = self.knobs.class(sequence.class).is_paused();
@@ -384,7 +399,8 @@ impl Scheduler {
                 continue;
             };
             let done = work.start + work.len;
-            // A pipeline stage has the KV of only some layers, so its tokens must not enter the prefix cache.
+            // In pipeline-parallel prefill, a stage computes only some layers, so its KV cannot serve as a cached
+            // prefix.
             if sequence.stage.is_none() {
                 self.cache.advance(row, &sequence.tokens[..done as usize]);
             }
@@ -409,7 +425,8 @@ impl Scheduler {
         }
     }
 
-    /// Adds a step's prefill tokens to the count of each long prompt that the step overtook, to prevent starvation.
+    /// Adds the step's prefill tokens to `passed` of each long prompt that was left out of the step. A higher `passed`
+    /// raises the prompt's priority, which prevents starvation.
     fn note_passed(&mut self, step: &Step) {
         if step.tier != Tier::LongPrompts {
             return;
@@ -440,7 +457,7 @@ impl Scheduler {
         sequences.any(|sequence| self.tier(sequence) < step.tier)
     }
 
-    /// Admits waiting sequences to free slots, each with the longest cached prefix of its tokens.
+    /// Admits waiting sequences to free slots. Each one reuses the KV of its longest cached prefix.
     pub fn admit(&mut self, now: Duration) -> Vec<Admission> {
         self.now = now;
         admission::admit(self, now)
@@ -451,8 +468,8 @@ impl Scheduler {
         compose::compose(self, now)
     }
 
-    /// Suspends a step between two time slices, so that more urgent work can run. [`Decision::Resume`] offers the step
-    /// again, at once if there is no such work.
+    /// Suspends a step between two time slices, so that more urgent work can run. A later `compose` returns the step in
+    /// [`Decision::Resume`]: the very next one, if no other work is due.
     pub fn interrupt(&mut self, step: Step) {
         assert!(step.is_interruptible(), "steps of the most urgent tier run in one go");
         self.parked.insert(step.tier, step);
@@ -475,12 +492,12 @@ impl Scheduler {
         Some(step)
     }
 
-    /// The running sequences of a step's model that are not in the step.
+    /// The running sequences that use the step's model but are not part of the step.
     fn sitting_out(&self, step: &Step) -> impl Iterator<Item = (&SequenceId, &Sequence)> {
         self.running().filter(|(id, sequence)| sequence.model == step.model && !step.has_row_of(**id))
     }
 
-    /// Whether a sequence is in an interrupted step, so that its layers have KV for different numbers of tokens.
+    /// Whether a sequence is in an interrupted step. If so, only some layers have written the KV of that step's tokens.
     pub fn is_parked(&self, id: SequenceId) -> bool {
         self.parked.values().any(|step| step.has_row_of(id))
     }
@@ -489,7 +506,7 @@ impl Scheduler {
         self.sequences.iter().filter(|(_, sequence)| sequence.is_running())
     }
 
-    /// Ends the sequences whose queue timeout has passed, and returns them.
+    /// Ends the waiting sequences whose queue timeout has passed. Returns their ids.
     pub fn expire(&mut self, now: Duration) -> Vec<SequenceId> {
         let waiting = self.waiting.iter().flatten().map(|(_, id)| *id);
         let expired: Vec<SequenceId> = waiting

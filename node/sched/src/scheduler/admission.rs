@@ -1,10 +1,17 @@
-//! Admits sequences to slots: by urgency of the class, then by caller and queue key, as far as slots and the KV budget
-//! allow. An idle class with a batching window first collects requests; once it runs, new ones join at once.
+//! Admits waiting sequences, as far as slots and KV memory allow. A *slot* is room for one running sequence, and a
+//! *row* is that sequence's contiguous KV buffer. Short rows share allocations; a *long* row has its own.
 //!
-//! The first sequence that waits for memory (*blocked*) has a *reservation*: only sequences that fit beside it may
-//! overtake it. So it is admitted at the latest when the sequences that ran before it have ended. Batch sequences enter
-//! overflow slots only while nothing more urgent runs, and only into memory that no other class needs. They are
-//! preempted when another class does need it.
+//! Priority classes are served in order: interactive, background, batch. Within a class, queue order applies, adjusted
+//! for fairness among clients. An idle class may first collect requests for a short time, its *batching window*. While
+//! the class is running, new requests are admitted without that delay.
+//!
+//! The first sequence that waits for KV memory (*blocked*) gets a *reservation*: a later sequence may overtake it only
+//! if both fit in memory together. The blocked sequence is therefore admitted at the latest when the sequences that
+//! were running before it have ended.
+//!
+//! The batch class has some guaranteed slots, and further *overflow* slots. Overflow slots are filled only while
+//! nothing more urgent runs, and only with memory that no other class needs. Their sequences are preempted when another
+//! class needs that memory.
 
 use std::time::Duration;
 
@@ -18,16 +25,17 @@ use crate::scheduler::sharing;
 use crate::scheduler::slots::{self, SlotClass};
 use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
-/// Longest wait of a long prompt for KV memory. Another agent's generation can occupy that memory for many minutes.
+/// Queue timeout of a long prompt that waits for KV memory. A running generation can hold that memory for many minutes.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
-/// Checkpoints that a chat request usually takes: after its system prompt, its last user message and its last message.
+/// Typical number of recurrent-state checkpoints that a chat request saves: one each after the system prompt, the last
+/// user message and the last message.
 const CHECKPOINTS_OF_TURN: u64 = 3;
-/// Number of running short agent requests from which KV memory is reserved for an editor. With fewer, such as an agent
-/// and its side request, nothing is reserved.
+/// Once this many agent requests with short rows are running, further ones must leave KV memory free for an editor
+/// request. Below this number, no memory is held back.
 const MIN_CROWD: usize = 2;
-/// Tokens of KV that are reserved for an editor: one inline completion with its context.
+/// KV capacity that is held back for an editor request, in tokens: enough for one code completion with its context.
 const EDITOR_ROW_TOKENS: u32 = 4096;
-/// Most batching-window durations of a class that are kept until the next report.
+/// Maximum number of batching-window durations stored per class between two calls of `Scheduler::take_stats`.
 const MAX_KEPT_WINDOWS: usize = 1024;
 
 /// A sequence that was admitted to a slot.
@@ -64,7 +72,7 @@ enum Verdict {
     Skipped {
         keeps_reservation: bool,
     },
-    /// No slot is left for this slot class. Sequences of other slot classes may still be admitted.
+    /// No slot is left for this kind of request. Other kinds may still be admitted.
     NoSlotFor(SlotClass),
     NoSlot,
 }
@@ -94,7 +102,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                     let entry = fairest(scheduler, first, &queue[next..], blocked, scheduler.reserve());
                     if entry.id != id {
                         note_yield(scheduler, id);
-                        // Another caller's sequence was admitted instead, so judge this one again.
+                        // Another client's sequence takes the slot, so evaluate `id` again in the next iteration.
                         queue.retain(|other| *other != entry.id);
                         next -= 1;
                     }
@@ -105,7 +113,8 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                     }
                     admitted.extend(enter(scheduler, entry.id, size, blocked, now));
                     if size.reserve > 0 {
-                        // Stop here, so that the engine reserves the vision tower's memory before others take it.
+                        // This sequence needs memory for the vision encoder. Stop admitting, so that the engine can
+                        // reserve that memory before other sequences take it.
                         return admitted;
                     }
                 }
@@ -130,8 +139,8 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
     admitted
 }
 
-/// Applies fair sharing: a sequence `behind` gets the slot of `first` if it can be admitted too, and its caller has
-/// fewer running sequences.
+/// Picks the sequence to admit, for fairness among clients. Prefers an admissible sequence from `behind` (the rest of
+/// the queue) whose client has fewer running sequences than the client of `first`. Otherwise picks `first`.
 fn fairest(
     scheduler: &Scheduler,
     first: Entry,
@@ -152,8 +161,8 @@ fn note_yield(scheduler: &mut Scheduler, id: SequenceId) {
     }
 }
 
-/// Records statistics for a batch that was admitted to an idle class: its count, and how long the batching window
-/// delayed its first sequence.
+/// Updates the statistics after an idle class has admitted `batch`: counts the batch and, if the class has a batching
+/// window, records how long the earliest request waited.
 fn count_batch(scheduler: &mut Scheduler, class: Class, batch: &[Admission], now: Duration) {
     let arrivals = batch.iter().map(|admission| scheduler.sequences[&admission.id].arrived);
     let Some(first_arrival) = arrivals.min() else {
@@ -166,7 +175,7 @@ fn count_batch(scheduler: &mut Scheduler, class: Class, batch: &[Admission], now
     }
 }
 
-/// The first sequence that [`admit`] would admit now, if `reserve` bytes were set aside for the vision tower.
+/// The first sequence that [`admit`] would admit now, if `reserve` bytes were set aside for the vision encoder.
 pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<SequenceId> {
     let mut blocked = None;
     for class in Class::ALL {
@@ -199,8 +208,8 @@ fn is_open(scheduler: &Scheduler, class: Class, now: Duration) -> bool {
     !scheduler.knobs.class(class).is_paused() && window_left(scheduler, class, now).is_none()
 }
 
-/// Decides whether a waiting sequence can be admitted. `blocked` is the first sequence ahead of it that waits for
-/// memory, and `reserve` the bytes set aside for the vision tower.
+/// Decides whether a waiting sequence can be admitted. `blocked` is the first sequence ahead in the queue that waits
+/// for memory. `reserve` is the number of bytes set aside for the vision encoder.
 fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, reserve: u64) -> Verdict {
     let sequence = &scheduler.sequences[&id];
     let (class, slot_class) = (sequence.class, SlotClass::of_sequence(sequence));
@@ -208,7 +217,8 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
         return Verdict::NoSlotFor(slot_class);
     }
     if class == Class::Batch && waits_for_prefix(scheduler, id) {
-        // While a sequence waits for a shared prefix, later ones must not take the memory that it was waiting for.
+        // This sequence waits for another one to prefill their common prefix. If it was waiting for memory before, it
+        // keeps its reservation.
         let keeps_reservation = sequence.is_blocked;
         return Verdict::Skipped { keeps_reservation };
     }
@@ -219,7 +229,7 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     {
         return Verdict::NoSlotFor(slot_class);
     }
-    // A sequence may overtake one that waits for memory only if both will fit.
+    // A sequence may overtake the blocked sequence only if both fit in KV memory together.
     if blocked.is_some_and(|head| !fits_beside(scheduler, head, size, reserve)) {
         return Verdict::WaitsForMemory { size, awaits_saves: false };
     }
@@ -234,8 +244,8 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     }
 }
 
-/// Whether a batch sequence may take an overflow slot. It must evict no user's cached conversation, and no more urgent
-/// request may be running, since its prefill would slow that down.
+/// Whether a batch sequence may take an overflow slot. Its row must fit without evicting a user's cached conversation.
+/// No more urgent request may be running, because the batch sequence's prefill would slow that request down.
 fn may_overflow(scheduler: &Scheduler, size: RowSize) -> bool {
     let is_urgent = |sequence: &Sequence| sequence.class != Class::Batch && !sequence.caching.is_one_off();
     !scheduler.has_editor()
@@ -250,7 +260,7 @@ pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) ->
     let queue = &scheduler.waiting[class];
     let (queue_key, id) = queue.first()?;
     if *queue_key == RESUMED_QUEUE_KEY {
-        // A sequence that resumes its generation never waits for a batch.
+        // A sequence that continues an earlier generation never waits for the batching window.
         return None;
     }
     if knobs.is_paused() || knobs.window_ms == 0 || queue.len() as u32 >= knobs.max_slots {
@@ -261,7 +271,7 @@ pub(crate) fn window_left(scheduler: &Scheduler, class: Class, now: Duration) ->
     if first.left <= 1 || batch_is_running(scheduler, class, &first.model) {
         return None;
     }
-    // The queue's head may have had a head start, so search for the earliest arrival.
+    // The queue is not strictly in arrival order, so search all of it for the earliest arrival.
     let arrived = queue.iter().map(|(_, id)| scheduler.sequences[id].arrived);
     let ends = arrived.min()? + Duration::from_millis(u64::from(knobs.window_ms));
     (ends > now).then_some(ends)
@@ -271,8 +281,8 @@ fn batch_is_running(scheduler: &Scheduler, class: Class, model: &ModelName) -> b
     scheduler.sequence_counts(Some(class), Some(model)).running > 0
 }
 
-/// Size of the KV row that a waiting sequence needs, with `reserve` bytes set aside for the vision tower. `None` if the
-/// sequence exceeds the usable context.
+/// Size of the KV row that a waiting sequence needs, with `reserve` bytes set aside for the vision encoder. `None` if
+/// the sequence exceeds the usable context.
 pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId, reserve: u64) -> Option<RowSize> {
     let sequence = &scheduler.sequences[&id];
     let context = scheduler.usable_context(&sequence.model)?;
@@ -286,7 +296,7 @@ pub(super) fn row_size(scheduler: &Scheduler, id: SequenceId, reserve: u64) -> O
     (sequence.known() < context).then_some(size)
 }
 
-/// Sizes of the KV rows of the running sequences for which `counts` holds.
+/// Sizes of the KV rows of the running sequences that pass the filter `counts`.
 pub(super) fn running_sizes(
     scheduler: &Scheduler,
     counts: impl Fn(SequenceId, &Sequence) -> bool,
@@ -295,18 +305,20 @@ pub(super) fn running_sizes(
     counted.filter_map(|(_, one)| Some(scheduler.cache.size_of(one.row?)))
 }
 
-/// Whether a KV row fits together with that of `head`, which waits for memory, and those of all sequences that have
-/// overtaken it.
+/// Whether KV memory can hold all of these at once: a new row of `size`, the row of the blocked sequence `head`, and
+/// the rows of the running sequences that have already overtaken `head`.
 fn fits_beside(scheduler: &Scheduler, head: SequenceId, size: RowSize, reserve: u64) -> bool {
     let overtaking = running_sizes(scheduler, |_, one| one.overtook == Some(head));
-    // For a short row, ignore long rows that overtook `head`: they may have grown since, and must not keep it out.
+    // If the new row is short, ignore the long rows that overtook `head`. They may have grown since their admission,
+    // and that growth must not block short requests.
     let overtaking = overtaking.filter(|other| size.is_own || !other.is_own);
     let sizes = overtaking.chain(row_size(scheduler, head, reserve)).chain([size]);
     scheduler.cache.holds_beside(sizes.collect(), reserve)
 }
 
-/// The most vision-tower memory that more urgent sequences were admitted with and may still need. Without it, preempted
-/// batch sequences would return between two images, and force those sequences back into the queue.
+/// Bytes that `class` must leave free for the vision encoder: the largest amount granted to a more urgent sequence that
+/// still has images to prefill. Otherwise preempted batch sequences would be readmitted between two images, take that
+/// memory, and force the more urgent sequence back into the queue.
 fn promised_reserve(scheduler: &Scheduler, class: Class) -> u64 {
     let mut reserve = 0;
     for other in scheduler.sequences.values() {
@@ -329,8 +341,8 @@ fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now
     }
 }
 
-/// The batch sequences to preempt so that a sequence gets a slot and a KV row of this size. They lose no token, and
-/// their KV stays cached as far as memory allows.
+/// Selects the batch sequences to preempt so that `sequence` gets a slot and a KV row of `size`. Preempted sequences
+/// keep their generated tokens, and their KV stays cached as far as memory allows.
 fn find_room(
     scheduler: &Scheduler,
     sequence: &Sequence,
@@ -358,8 +370,9 @@ fn find_room(
     Ok(victims)
 }
 
-/// The KV row to reserve for an editor while many short agent requests run, since an editor cannot preempt them. Long
-/// rows need no such rule, because they always leave a share of the budget free.
+/// Size of the KV row that `sequence` must leave free for a future editor request, if any. Applies to a short agent
+/// request while several others are running, because an editor request cannot preempt agent requests. Long rows are
+/// exempt, because they always leave part of the KV budget free.
 fn row_reserved_for_editor(scheduler: &Scheduler, sequence: &Sequence, size: RowSize) -> Option<RowSize> {
     if size.is_own || SlotClass::of_sequence(sequence) != SlotClass::Unmarked {
         return None;
@@ -370,8 +383,8 @@ fn row_reserved_for_editor(scheduler: &Scheduler, sequence: &Sequence, size: Row
     (short_rows >= MIN_CROWD).then(|| scheduler.cache.size_for(&sequence.model, EDITOR_ROW_TOKENS, 0))
 }
 
-/// Takes victims from batch's overflow slots, until the sequence's KV row fits without evicting a user's cached
-/// conversation.
+/// Selects batch sequences in overflow slots for preemption, until the new KV row fits without evicting a user's cached
+/// conversation. Moves them from `candidates` to the result.
 fn take_overflow_rows(
     scheduler: &Scheduler,
     sequence: &Sequence,
@@ -384,7 +397,7 @@ fn take_overflow_rows(
     }
 
     let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
-    // The row's checkpoints need memory too.
+    // The sequence's recurrent-state checkpoints need memory too.
     let checkpoints =
         CHECKPOINTS_OF_TURN * scheduler.cache.cost(&sequence.model).checkpoint(sequence.known());
     let mut missing = scheduler.cache.shortfall(prompt, size.bytes + checkpoints, scheduler.now);
@@ -401,8 +414,8 @@ fn take_overflow_rows(
     victims
 }
 
-/// The running sequences that `class` may preempt, with the first victim last. Only batch is preempted, and only by a
-/// more urgent class. The most recently admitted go first, because they have the least to lose.
+/// The running sequences that `class` may preempt, oldest admission first. Callers pop victims from the end, because
+/// the newest have the least work to lose. Only batch sequences are preempted, and only by a more urgent class.
 fn preemption_order(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
     if class == Class::Batch {
         return Vec::new();
@@ -417,7 +430,7 @@ fn preemption_order(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
     order.into_iter().map(|(_, id)| id).collect()
 }
 
-/// Preempts the batch sequences beyond their class's slot limit, which are the most recently admitted ones.
+/// Preempts the most recently admitted batch sequences until the batch class is within its slot limit.
 pub(crate) fn give_back(scheduler: &mut Scheduler) {
     let slots = scheduler.knobs.batch.max_slots as usize;
     let order = preemption_order(scheduler, Class::Interactive);
@@ -427,7 +440,8 @@ pub(crate) fn give_back(scheduler: &mut Scheduler) {
 }
 
 fn preempt(scheduler: &mut Scheduler, id: SequenceId) {
-    // A limit of zero batch slots means that memory is needed, so the victim's KV is then freed instead of cached.
+    // Load shedding sets the batch slot limit to zero in order to reclaim memory. In that case, free the preempted
+    // sequence's KV instead of caching it.
     scheduler.vacate(id, scheduler.knobs.batch.max_slots > 0);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
         sequence.requeue(scheduler.now);
@@ -435,7 +449,7 @@ fn preempt(scheduler: &mut Scheduler, id: SequenceId) {
     }
 }
 
-/// Returns a sequence to the front of the queue, to get another KV row.
+/// Requeues a running sequence at the front, so that it gets a new KV row. The old row is cached if `keeps_row` is set.
 pub(crate) fn readmit(scheduler: &mut Scheduler, id: SequenceId, keeps_row: bool) {
     scheduler.vacate(id, keeps_row);
     if let Some(sequence) = scheduler.sequences.get_mut(&id) {
@@ -467,14 +481,15 @@ fn enter(
     };
     if is_first {
         sequence.keeps_row = match sequence.caching.follow_up {
-            // Most batch requests have no follow-up, so their KV is cached only if they share a prefix.
+            // Batch requests are rarely continued, so cache their KV only if they share a prefix with another prompt.
             FollowUp::Possible => class != Class::Batch || cached.max(branch) >= MIN_PREFIX_TOKENS,
             FollowUp::Certain => true,
             FollowUp::Never => false,
         };
     }
     let lengths = (sequence.known(), sequence.known() + sequence.left);
-    // Checkpoints split prefill chunks, so plan them only if the KV may be reused.
+    // Each recurrent-state checkpoint forces a prefill chunk to end there, so plan checkpoints only if the KV may be
+    // reused.
     let needs_checkpoints = sequence.stage.is_none() && (sequence.keeps_row || size.is_own);
     sequence.cuts =
         if needs_checkpoints { cache.plan_cuts(row, lengths, prompt, branch) } else { Vec::new() };

@@ -1,5 +1,7 @@
-//! Limits agents to a duty cycle. An agent's request is an unmarked one: it names no class, and so counts as
-//! interactive.
+//! Throttles agent requests to a duty cycle, by pausing between their steps.
+//!
+//! An *agent request* names no priority class (`is_unmarked`), and counts as interactive by default. An *editor
+//! request* is explicitly marked as interactive, and is never throttled.
 
 use std::time::Duration;
 
@@ -8,18 +10,18 @@ use pomona_common::Class;
 use super::Scheduler;
 use crate::sequence::Sequence;
 
-/// Throttling stops this long before a queued sequence would time out, so that it makes no request fail.
+/// Throttling is suspended this long before a queued request would time out, so that throttling causes no timeouts.
 const QUEUE_MARGIN: Duration = Duration::from_secs(60);
 
 impl Scheduler {
-    /// Sets the duty cycle of agents' steps, in percent. Less urgent work runs in their pauses only for its usual share
-    /// of steps.
+    /// Limits the steps of agent requests to this percentage of the time. Background and batch work does not fill the
+    /// pauses: it still gets only its configured share of steps.
     pub fn set_agent_pace(&mut self, percent: u32) {
         self.agent_pace.set(percent.max(1));
     }
 
-    /// Whether agents are throttled now. They are not while an editor's request is present, since it shares their
-    /// steps.
+    /// Whether agent requests are being throttled now. Throttling is suspended while an editor request is queued or
+    /// running, because both kinds of request share the same steps.
     pub fn paces_agents(&self) -> bool {
         let interactive = || self.sequences.values().filter(|sequence| sequence.class == Class::Interactive);
         let can_wait =

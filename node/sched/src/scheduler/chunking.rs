@@ -1,4 +1,8 @@
 //! Measures the speed of each model, and sizes prefill chunks from that speed, the settings and the load.
+//!
+//! A *step* is one forward pass. An interruptible step runs in *time slices*, between which more urgent work may run. A
+//! slice ends after a layer or a part of one, so chunks are sized for one layer to fit in a slice, or in a few slices
+//! on an otherwise idle engine. An *editor request* is a latency-critical request, such as a code completion.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,33 +17,33 @@ use crate::sequence::Sequence;
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
-/// Time for which prefill chunks stay small after an editor's request has competed with another, so that the next one
-/// waits little.
+/// After an editor request has competed with another request, prefill chunks stay small for this long, so that the next
+/// editor request does not wait behind a large chunk.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
-/// Largest prefill chunk of a pipeline stage. Small chunks shorten the pipeline's bubbles at its start and end.
+/// Maximum chunk size in pipeline-parallel prefill. Small chunks shorten the bubbles at the pipeline's start and end.
 pub const MAX_STAGE_CHUNK: u32 = 512;
-/// A limit on attention kernel launches shrinks chunks down to this size, since the weight products take long too.
-/// Below it, only the attention is split further.
+/// A limit on queries per attention kernel launch also shrinks the whole chunk, because the chunk's weight matmuls are
+/// slow too, but not below this many tokens. For a lower limit, the attention is split into several launches instead.
 const MIN_LIMITED_CHUNK: u32 = 256;
 
 impl Scheduler {
-    /// Sets the bytes that the temporary arrays of steps may take.
+    /// Sets the memory budget for a step's temporary tensors, in bytes.
     pub fn set_scratch(&mut self, bytes: u64) {
         self.scratch = bytes;
     }
 
-    /// Bytes that the temporary arrays of steps may take.
+    /// Memory budget for a step's temporary tensors, in bytes.
     pub fn scratch(&self) -> u64 {
         self.scratch
     }
 
-    /// Limits the queries in one attention kernel launch, for prefill and for draft verification, so that the GPU
-    /// watchdog does not abort it.
+    /// Limits the number of queries per attention kernel launch, so that the GPU watchdog does not abort a long-running
+    /// kernel. Applies to prefill and to the verification of draft tokens.
     pub fn set_launch_limits(&mut self, limits: LaunchLimits) {
         self.launch_limits = limits;
     }
 
-    /// Replaces the default cost of a model's prefill.
+    /// Sets the parameters that estimate the time and memory of a model's prefill, replacing the defaults.
     pub fn set_prefill_cost(&mut self, model: &ModelName, cost: PrefillCost) {
         if let Some(chunks) = self.chunks.get_mut(model) {
             chunks.cost = cost;
@@ -50,21 +54,21 @@ impl Scheduler {
         self.chunks.get(model).map(|chunks| chunks.cost).unwrap_or_default()
     }
 
-    /// Records the time of one layer of a step, so that later chunks can be sized to fit a layer in its time slices.
+    /// Records how long one layer of a step took. Later chunks are sized from this measurement.
     pub fn note_layer(&mut self, step: &Step, took: Duration) {
         if let Some(chunks) = self.chunks.get_mut(&step.model) {
             chunks.note(&step.rows, took);
         }
     }
 
-    /// Records the time of a whole step, in which `accepted` draft tokens were accepted.
+    /// Records how long a whole step took. `accepted` is the number of speculative draft tokens that it accepted.
     pub fn note_speed(&mut self, step: &Step, took: Duration, accepted: usize, now: Duration) {
         if let Some(chunks) = self.chunks.get_mut(&step.model) {
             chunks.meter.note(step, chunks.cost, took, accepted, now);
         }
     }
 
-    /// A model's prefill and decode speeds as measured since its load. The field `staging` is left empty.
+    /// A model's prefill and decode speeds, measured since it was loaded. [`ModelSpeed::staging`] is left as `None`.
     pub fn model_speed(&self, model: &ModelName, now: Duration) -> ModelSpeed {
         let chunks = self.chunks.get(model);
         chunks.map_or_else(ModelSpeed::default, |chunks| chunks.meter.speed(chunks.cost, now))
@@ -76,16 +80,17 @@ impl Scheduler {
         chunks.map_or(Duration::ZERO, |chunks| chunks.prefill_time(positions, layers))
     }
 
-    /// Keeps prefill chunks small for a while if several sequences are present and one is an editor's. Overlapping
-    /// agent requests do not count, since they are unlikely to recur at once.
+    /// Keeps prefill chunks small for `CONTENTION_MEMORY` if an editor request is in the scheduler together with any
+    /// other request. Overlaps without an editor request are ignored, since they are unlikely to recur soon.
     pub(super) fn note_arrival(&mut self) {
         if self.sequences.len() > 1 && self.sequences.values().any(Sequence::is_editors) {
             self.contended_until = self.now + CONTENTION_MEMORY;
         }
     }
 
-    /// Whether the engine should queue a step's next time slice before waiting for the current one. This applies to a
-    /// lone, unthrottled prompt. A new request then waits for two slices, so each has to be half as long.
+    /// Whether the engine should submit a step's next time slice to the device before the current slice has finished.
+    /// Applies only to the unthrottled prefill of the engine's only sequence. A newly arrived request then waits for
+    /// two slices, so each slice has to be half as long.
     pub fn overlaps_slices(&self, step: &Step) -> bool {
         let can_overlap = self.chunks.get(&step.model).is_some_and(|chunks| chunks.cost.overlaps_slices);
         let is_prompt = step.is_interruptible() && step.tier != Tier::Stage && step.prefill() > 0;
@@ -97,10 +102,11 @@ impl Scheduler {
         (step.class == Class::Batch && self.is_throttled()) || self.paces_agents()
     }
 
-    /// Most queries per attention call, if the step's attention has to be split to fit its time or memory.
+    /// Maximum number of queries per attention call, if the step's attention must be split to stay within its time,
+    /// memory or kernel launch limits. `None` if no split is needed.
     pub fn attention_part(&self, step: &Step) -> Option<u32> {
-        // An uninterruptible step needs no split: each of its prompts is within its own chunk size, whatever their
-        // total.
+        // An uninterruptible step needs no split: attention runs per prompt, and no prompt in such a step exceeds its
+        // own chunk size.
         if !step.is_interruptible() {
             return None;
         }
@@ -118,7 +124,8 @@ impl Scheduler {
         prompts.filter_map(part).min()
     }
 
-    /// A sequence's prefill chunk size if each layer runs without interruption.
+    /// Prefill chunk size for a sequence when each layer runs in one piece, so more urgent work can run only between
+    /// layers.
     pub(crate) fn chunk(&self, sequence: &Sequence) -> u32 {
         let most = self.max_chunk(sequence).min(self.within_slices(sequence)).min(self.max_queries(sequence));
         let context = sequence.prefilled().unwrap_or(0);
@@ -126,20 +133,23 @@ impl Scheduler {
         chunks.map_or(most, |chunks| chunks.cost.within_memory(context, most, self.scratch))
     }
 
-    /// A sequence's prefill chunk size if a layer may be interrupted between the parts of its attention and its MLP.
+    /// Prefill chunk size for a sequence when each layer is split into pieces (parts of the attention, then the MLP),
+    /// so more urgent work can also run within a layer.
     pub(crate) fn chunk_in_pieces(&self, sequence: &Sequence) -> u32 {
         let most = self.max_chunk(sequence).min(self.max_queries(sequence).max(MIN_LIMITED_CHUNK));
         let Some(chunks) = self.chunks.get(&sequence.model) else {
             return most;
         };
-        // A layer's experts cannot be interrupted, so only interactive requests may exceed a time slice for them.
+        // MoE layers need a large chunk to be efficient, and cannot be interrupted. Only interactive requests may
+        // overrun a time slice to get that chunk size.
         let for_experts = match chunk_class(sequence) {
             Class::Interactive => chunks.cost.expert_chunk,
             class => chunks.cost.expert_chunk.min(chunks.within_time(class, 0, self.slice())),
         };
         let most = most.min(self.within_slices(sequence).max(for_experts));
         let context = sequence.prefilled().unwrap_or(0);
-        // Bidirectional attention over an image cannot be split, so a chunk with such an image keeps the smaller size.
+        // Bidirectional attention over an image cannot be split. If the chunk overlaps such an image, use the chunk
+        // size for unsplit layers.
         let mut blocks = sequence.caching.images.iter().filter(|image| image.unsplit_end == image.end);
         if blocks.any(|image| context < image.end && image.start < context.saturating_add(most)) {
             return self.chunk(sequence);
@@ -147,20 +157,22 @@ impl Scheduler {
         chunks.cost.within_memory_in_parts(context, most, self.scratch)
     }
 
-    /// Upper bound of a prefill chunk from the settings, the pipeline stage and the ring buffers of sliding windows.
+    /// Upper bound on a prefill chunk: the smallest of the configured size, `MAX_STAGE_CHUNK` (in pipeline-parallel
+    /// prefill), and the number of tokens that the sliding-window ring buffers can take in one step.
     fn max_chunk(&self, sequence: &Sequence) -> u32 {
         let of_knobs = self.knobs.class(chunk_class(sequence)).prefill_chunk;
         let of_stage = sequence.stage.as_ref().map_or(u32::MAX, |_| MAX_STAGE_CHUNK);
         of_knobs.min(of_stage).min(self.cache.cost(&sequence.model).step())
     }
 
-    /// Most queries per attention kernel launch in a sequence's next chunk.
+    /// Maximum number of queries per attention kernel launch in a sequence's next chunk.
     fn max_queries(&self, sequence: &Sequence) -> u32 {
         let chunk_end = sequence.prefilled().unwrap_or(0).saturating_add(self.max_chunk(sequence));
         self.launch_limits.max_queries(chunk_end.min(sequence.known())).unwrap_or(u32::MAX)
     }
 
-    /// Number of a sequence's next prompt tokens that one layer can prefill within its time slices.
+    /// Largest chunk for which one layer finishes within the allowed time: one time slice, or `idle_slices` slices for
+    /// an interactive sequence that has the engine to itself.
     fn within_slices(&self, sequence: &Sequence) -> u32 {
         let Some(chunks) = self.chunks.get(&sequence.model) else {
             return u32::MAX;
@@ -179,8 +191,8 @@ impl Scheduler {
     }
 }
 
-/// The class whose chunk size a sequence uses. A pipeline stage uses the interactive size, because a user waits for it
-/// and background chunks are small and slow.
+/// The priority class whose chunk size applies to a sequence. A stage of a pipeline-parallel prefill is scheduled as
+/// background work but uses the interactive size, because a user is waiting and small background chunks are slow.
 fn chunk_class(sequence: &Sequence) -> Class {
     match sequence.stage {
         Some(_) => Class::Interactive,

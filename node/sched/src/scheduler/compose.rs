@@ -1,4 +1,7 @@
-//! Chooses the sequences and tokens of the next step.
+//! Chooses the sequences and tokens of the next step (one forward pass).
+//!
+//! A *row* is the contiguous KV buffer of one sequence, and a *slab* is one allocation that holds several rows. In
+//! names, an *answer* is a decoding sequence. *Batch* is the least urgent priority class.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +19,7 @@ use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
 pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
-    // Duty cycles measure work from one decision to the next, so the previous step or slice ends here.
+    // Throttling measures busy time from one `compose` call to the next, so stop the timers of the previous step here.
     scheduler.pace.end(now);
     scheduler.agent_pace.end(now);
     let Some(turn) = turns::next(scheduler, now) else {
@@ -78,8 +81,8 @@ fn begin(scheduler: &Scheduler, step: NewStep) -> Step {
     Step { class: tier.class(), tier, model, rows, paused, drafting: Drafting::default() }
 }
 
-/// The decoding sequences that take part in a step. At most `GUARANTEED_BATCH_SLOTS` batch decodes piggyback on a more
-/// urgent step.
+/// Selects the decoding sequences that take part in a step. At most `GUARANTEED_BATCH_SLOTS` batch-class sequences may
+/// join a step of a more urgent class.
 fn answers(
     scheduler: &Scheduler,
     step: &NewStep,
@@ -97,8 +100,8 @@ fn answers(
         }
     }
 
-    // Take adjacent KV rows, which share one attention call. Take a group with recurrent states whole or not at all,
-    // since a partial update would copy its slab.
+    // Prefer adjacent KV rows, because they share one attention call. From a slab with recurrent states
+    // (`SlabId::Group`), take all sequences or none, because updating only some rows would copy the whole slab.
     let mut slabs = Vec::from_iter(piggybacked);
     slabs.sort_by_key(|(_, rows)| Reverse(rows.len()));
     let mut room = GUARANTEED_BATCH_SLOTS as usize;
@@ -113,7 +116,7 @@ fn answers(
     answers
 }
 
-/// The prompts that are prefilled in a step beside `answers` decode tokens, in order of priority for the chunk.
+/// Selects the prompts to prefill in a step, highest priority first. `answers` is the step's number of decode tokens.
 fn prompts(
     scheduler: &Scheduler,
     step: &NewStep,
@@ -129,12 +132,13 @@ fn prompts(
         }
     }
     if step.tier == Tier::LongPrompts {
-        // Shortest remaining prompt first, with ageing: none is overtaken by more tokens than it has left.
+        // Shortest remaining prompt first. To prevent starvation, subtract the tokens that other prompts have prefilled
+        // while this one waited (`passed`).
         prefilling
             .sort_by_key(|(_, sequence, done)| (sequence.known() - done).saturating_sub(sequence.passed));
     }
     if step.tier == Tier::Stage {
-        // Pipeline stages run different layers, so they cannot share a step.
+        // In pipeline-parallel prefill, each stage runs its own range of layers, so a step can hold only one stage.
         prefilling.truncate(1);
     }
     let mut prompts = Vec::new();
@@ -157,19 +161,22 @@ struct Prompt {
     id: SequenceId,
     /// Tokens of the prompt that are ready for prefill.
     left: u32,
-    /// The prompt's chunk size if it has the step to itself.
+    /// Chunk size in tokens if this prompt were the only one in the step.
     chunk: u32,
 }
 
 impl Prompt {
-    /// The fraction of a step that this many tokens take. It is larger at a long context, where chunks are smaller.
+    /// The fraction of the step's prefill budget that `tokens` tokens of this prompt use. The fraction grows with the
+    /// context length, because `chunk` shrinks.
     fn share_of(&self, tokens: u32) -> f64 {
         f64::from(tokens) / f64::from(self.chunk)
     }
 }
 
-/// Divides a step's prefill among prompts, given in order of priority. Up to half goes to prompts that it can finish,
-/// the shortest first, so that a short prompt never waits for all of a long one. The rest is given out in order.
+/// Divides a step's prefill budget among `prompts`, which are sorted by priority. Returns each prompt's token count.
+///
+/// Up to half of the budget goes to prompts that can finish in this step, shortest first, so that a short prompt need
+/// not wait for a long one to finish. The rest is assigned in priority order.
 fn share_chunk(prompts: &[Prompt]) -> BTreeMap<SequenceId, u32> {
     let mut shares = BTreeMap::new();
     let mut used = 0.0;
@@ -200,10 +207,11 @@ fn in_order_of_admission<'a>(scheduler: &'a Scheduler, model: &ModelName) -> Vec
     running
 }
 
-/// The work of feeding `len` tokens of a sequence from position `start`.
+/// Builds a sequence's entry in a step: `len` input tokens, starting at position `start`.
 fn row(scheduler: &Scheduler, id: SequenceId, sequence: &Sequence, start: u32, len: u32) -> Option<RowWork> {
     let kv_slot = scheduler.kv_slot(id)?;
-    // Feeding the last known token produces the next one, except in a pipeline stage, which computes only some layers.
+    // The step samples a new token if its input reaches the sequence's last token. A pipeline-parallel stage computes
+    // only some layers, so it never samples.
     let emits = start + len == sequence.known() && sequence.stage.is_none();
     Some(RowWork { id, kv_slot, start, len, emits, drafts: Vec::new() })
 }

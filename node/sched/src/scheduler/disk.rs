@@ -1,5 +1,9 @@
-//! The scheduler's interface to the disk cache and to other nodes: KV to export, and sequences that wait for a restored
-//! prefix. `kv_cache/disk.rs` defines blocks and tails.
+//! Plans *saves* of cached KV to disk, finds KV that other nodes can fetch, and tracks *restores*, which load a
+//! prompt's prefix from disk or from another node.
+//!
+//! A saved prefix consists of fixed-size KV *blocks* and a *tail*: the KV after the last full block, plus a snapshot of
+//! the model's recurrent states and sliding windows. Writing a tail may be *deferred*, because the conversation's next
+//! request would replace it. A *row* is the contiguous KV buffer of one sequence.
 
 mod deferred;
 #[cfg(test)]
@@ -15,27 +19,29 @@ use crate::kv_cache::{KvSource, RowSize, SavePlan};
 use crate::sequence::{Phase, Sequence, SequenceId};
 use deferred::Deferred;
 
-/// Longest wait of a prompt for the KV that it would evict to be saved: enough for 7 GB at an eighth of an SSD's speed.
+/// Maximum time that a prompt waits for disk saves before it evicts unsaved KV. Enough to write 7 GB at an eighth of an
+/// SSD's speed.
 const MAX_SAVE_WAIT: Duration = Duration::from_secs(60);
-/// Prompts stop waiting for saves after this time without progress.
+/// If disk saves make no progress for this long, waiting prompts may evict KV that is not saved yet.
 const MAX_SAVE_STALL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Saves {
     is_enabled: bool,
-    /// Saves that the engine has not collected yet: at most one for each slot, plus deferred saves that are now due.
+    /// Saves that the engine has not yet taken with `take_saves`. Bounded by the number of running sequences, plus the
+    /// deferred saves that have become due.
     plans: Vec<SavePlan>,
-    /// The last turn of each conversation whose state snapshots may not be on disk yet, the oldest first.
+    /// For each conversation, the latest save whose tails may not be on disk yet. Oldest first.
     deferred: Vec<Deferred>,
-    /// Whether any save in progress is a formerly deferred one.
+    /// Whether a deferred save has been queued for writing and may still be in progress.
     has_released: bool,
-    /// Models whose KV was dropped since the engine last asked.
+    /// Models whose KV was dropped since the last call of `take_dropped_models`.
     dropped_models: BTreeSet<ModelName>,
     /// Time until which prompts wait rather than evict cached KV; `None` while no save is pending.
     no_eviction_until: Option<Duration>,
-    /// Whether a prompt was waiting for saves at the last admission.
+    /// Whether the last admission pass held back a prompt until saves finish.
     are_awaited: bool,
-    /// When a prompt first waited for the pending saves.
+    /// Time at which a prompt first had to wait for the pending saves.
     awaited_since: Option<Duration>,
 }
 
@@ -58,8 +64,8 @@ impl Saves {
     }
 }
 
-/// Whether a sequence is an editor's inline completion. Each keystroke sends a new one that differs from the cursor on,
-/// so its KV is not worth saving.
+/// Whether a sequence is an editor's inline code completion. Each keystroke sends a new prompt, which differs from the
+/// previous one after the cursor, so the KV is not worth saving.
 fn is_inline_completion(sequence: &Sequence) -> bool {
     sequence.class == Class::Interactive && !sequence.is_unmarked && sequence.caching.boundaries.is_empty()
 }
@@ -69,7 +75,7 @@ fn is_saved(sequence: &Sequence) -> bool {
 }
 
 impl Scheduler {
-    /// Starts planning saves. The caller has to [take](Scheduler::take_saves) them.
+    /// Enables saving KV to disk. The engine must then collect the planned saves with [`Scheduler::take_saves`].
     pub fn enable_saves(&mut self) {
         self.saves.is_enabled = true;
     }
@@ -103,7 +109,7 @@ impl Scheduler {
         !self.saves.plans.is_empty() || !self.saves.deferred.is_empty()
     }
 
-    /// Records that a save has made progress, so that prompts keep waiting for it.
+    /// Records that a save has made progress, which restarts the `MAX_SAVE_STALL` timeout of waiting prompts.
     pub fn note_save_progress(&mut self, now: Duration) {
         self.saves.no_eviction_until = Some(now + MAX_SAVE_STALL);
     }
@@ -113,14 +119,15 @@ impl Scheduler {
         self.saves.are_awaited
     }
 
-    /// Records that no save needs KV in memory any more. Returns whether a prompt may have been waiting for that.
+    /// Records that all pending saves are done with the KV in memory, so that it may be evicted. Returns whether any
+    /// save was pending, in which case a waiting prompt may now be admissible.
     pub fn note_saved(&mut self) -> bool {
         self.saves.awaited_since = None;
         self.saves.has_released = false;
         self.saves.no_eviction_until.take().is_some()
     }
 
-    /// Records that a conversation turn is completely saved, including its state snapshots.
+    /// Records that all blocks and tails of `plan` are on disk.
     pub fn note_on_disk(&mut self, plan: &SavePlan) {
         self.cache.note_on_disk(plan);
     }
@@ -140,8 +147,8 @@ impl Scheduler {
         self.cache.exportable(model, salt, tokens)
     }
 
-    /// Finds the KV of `tokens` in memory, and with `is_tail` also the recurrent states and sliding windows at their
-    /// end. `None` if they were evicted.
+    /// Locates the cached KV of `tokens` in memory. If `is_tail` is set, the recurrent states and sliding windows after
+    /// the last token are required too. `None` if the data has been evicted.
     pub fn kv_source(&self, model: &ModelName, salt: u64, tokens: &[u32], is_tail: bool) -> Option<KvSource> {
         self.cache.source(model, salt, tokens, is_tail)
     }
@@ -168,7 +175,8 @@ impl Scheduler {
         reads_cache.then_some(&sequence.tokens[..end as usize])
     }
 
-    /// The message boundaries at which a sequence's prefill would take checkpoints for later turns.
+    /// Token positions at the ends of chat messages where the sequence's prefill plans to checkpoint the recurrent
+    /// states, so that later requests of the conversation can resume there.
     pub fn boundary_cuts(&self, id: SequenceId) -> Vec<u32> {
         let cuts = self.sequences.get(&id).into_iter().flat_map(|sequence| &sequence.cuts);
         cuts.filter(|cut| cut.is_boundary()).map(|cut| cut.position).collect()
@@ -186,8 +194,9 @@ impl Scheduler {
         self.sequences.get(&id).is_some_and(|sequence| sequence.is_restoring)
     }
 
-    /// Records that a state snapshot (tail) is being written into a sequence's KV row, which invalidates the row's
-    /// states. The restore must [advance](Self::advance_restore) before it ends, unless the sequence gives up the row.
+    /// Records that the engine is writing a tail into a sequence's KV row, which invalidates the row's recurrent states
+    /// and sliding windows. Call [`Self::advance_restore`] before [`Self::end_restore`], unless the sequence releases
+    /// the row.
     pub fn begin_tail(&mut self, id: SequenceId) {
         if let Some(row) = self.sequences.get(&id).and_then(|sequence| sequence.row) {
             self.cache.invalidate_states(row);
@@ -201,7 +210,8 @@ impl Scheduler {
         }
     }
 
-    /// Records that a sequence's KV is restored up to `position`, which must be [resumable](Self::resumable).
+    /// Records that a sequence's KV is restored up to `position`. The position must not split an image; see
+    /// [`Self::resumable`].
     pub fn advance_restore(&mut self, id: SequenceId, position: u32) {
         let Some(sequence) = self.sequences.get_mut(&id).filter(|one| one.is_restoring) else {
             return;

@@ -1,4 +1,5 @@
-//! The scheduler's interface to the vision tower: the images that prompts wait for, its time slices and its memory.
+//! Schedules the vision encoder (*vision tower*): tracks the images that prompts wait for, gives the tower time slices
+//! between forward passes, and reserves its memory from the KV budget.
 
 #[cfg(test)]
 mod tests;
@@ -24,8 +25,8 @@ pub struct PendingImages {
 }
 
 impl Scheduler {
-    /// The sequences with images left to prefill, in classes that are not paused. Sequences whose KV is being restored
-    /// are left out, since they may need none of their images.
+    /// Lists the running sequences that have images left to prefill. Skips paused priority classes. Also skips
+    /// sequences whose KV is being loaded from disk or from another node, since that KV may already cover their images.
     pub fn pending_images(&self) -> Vec<PendingImages> {
         let mut pending = Vec::new();
         for (id, sequence) in self.running().filter(|(_, one)| !one.is_restoring) {
@@ -41,20 +42,21 @@ impl Scheduler {
         pending
     }
 
-    /// Lets a sequence prefill up to the image `first_missing`, the first that is not encoded yet.
+    /// Allows a sequence to prefill up to the start of its first unencoded image, whose index is `first_missing`.
     pub fn set_ready_images(&mut self, id: SequenceId, first_missing: usize) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
             sequence.ready_images = first_missing;
         }
     }
 
-    /// Sets the sequence whose image the vision tower can encode now. The tower gets [time
-    /// slices](super::Decision::Encode) in that sequence's class.
+    /// Sets the sequence whose image the vision tower should encode next. The tower then gets [time
+    /// slices](super::Decision::Encode) at the priority of that sequence's class.
     pub fn set_encoding(&mut self, id: Option<SequenceId>) {
         self.encoding = id;
     }
 
-    /// The last position up to `position` from which a sequence can resume without splitting an image.
+    /// The largest token position, at most `position`, from which a sequence's prefill can resume without splitting an
+    /// image.
     pub fn resumable(&self, id: SequenceId, position: u32) -> u32 {
         let sequence = self.sequences.get(&id);
         sequence.map_or(position, |one| end_before(&one.caching.images, position))
@@ -78,11 +80,11 @@ impl Scheduler {
         self.cache.holds_beside(usage, bytes)
     }
 
-    /// Requeues a sequence until its KV fits together with `bytes` for the vision tower. Sequences that kept their KV
-    /// while waiting could deadlock.
+    /// Releases a sequence's KV to the prefix cache and requeues the sequence, until its KV and `bytes` for the vision
+    /// tower fit in memory together. If sequences held their KV while waiting, they could deadlock each other.
     ///
     /// # Errors
-    /// The KV and the tower's memory can never fit together. The sequence has then ended.
+    /// The KV and the tower's memory can never fit together. The sequence is ended in that case.
     pub fn wait_for_reserve(&mut self, id: SequenceId, bytes: u64) -> Result<(), Refusal> {
         let Some(sequence) = self.sequences.get_mut(&id) else {
             return Ok(());
@@ -96,12 +98,14 @@ impl Scheduler {
         }
         self.end(id);
         let longest = self.cache.longest_beside(&model, bytes);
-        // Report a context length that leaves room for output, so that an agent can compact its history to it.
+        // Put a context length in the error that leaves room for output, so that the client can shorten its prompt to
+        // that length and retry.
         let context = longest.saturating_sub(RESERVE_AHEAD_TOKENS).min(tokens);
         Err(Refusal::ContextExceeded { tokens, context })
     }
 
-    /// The class of the next sequence to admit, if only the vision tower's reserved memory keeps it waiting.
+    /// The priority class of the sequence that would be admitted next if no memory were reserved for the vision tower.
+    /// `None` if the reserved memory does not hold that sequence back.
     pub fn class_waiting_for_reserve(&self) -> Option<Class> {
         if self.reserve() == 0 {
             return None;

@@ -8,13 +8,13 @@ use crate::kv_pool::{KvOp, KvSlot};
 use crate::sequence::SequenceId;
 
 impl Scheduler {
-    /// Most tokens of prompt and output that one sequence of a model can hold.
+    /// Maximum sequence length (prompt plus output) for a model: its trained context, capped by the KV budget.
     pub fn usable_context(&self, model: &ModelName) -> Option<u32> {
         let held = self.cache.longest(model);
         self.contexts.get(model).map(|trained| held.min(*trained))
     }
 
-    /// The usable context that a model would have with this many bytes of KV budget.
+    /// The maximum sequence length that a model would have with a KV budget of `budget` bytes.
     pub fn context_within(&self, model: &ModelName, budget: u64) -> Option<u32> {
         let held = crate::kv_cache::usable_context(self.cache.cost(model), budget);
         self.contexts.get(model).map(|trained| held.min(*trained))
@@ -25,16 +25,16 @@ impl Scheduler {
         self.cache.cached_prefix(caching.prompt(model, tokens))
     }
 
-    /// Sets whether the system is short of memory. While it is, only interactive sequences are admitted, and most
+    /// Sets whether the system is short of memory. During a shortage, only interactive sequences are admitted, and most
     /// cached KV is freed.
     pub fn set_memory_pressure(&mut self, is_short: bool) {
         self.is_short = is_short;
         self.update_pressure();
     }
 
-    /// Whether the engine should free memory for the system.
+    /// Whether the engine should release memory to the operating system.
     pub fn is_under_pressure(&self) -> bool {
-        // Load shedding sets batch's slots to zero when it needs their memory.
+        // Load shedding sets the batch class's slot limit to zero in order to reclaim memory.
         self.is_short || self.knobs.batch.max_slots == 0
     }
 
@@ -42,7 +42,7 @@ impl Scheduler {
         self.cache.set_pressure(self.is_under_pressure(), self.now);
     }
 
-    /// Ends the waiting sequences that no longer fit since the KV budget has shrunk, and returns them with the reason.
+    /// Ends the waiting sequences that have become too long for a reduced KV budget. Returns each id with its error.
     pub fn evict_oversized(&mut self) -> Vec<(SequenceId, Refusal)> {
         let refusal = |id: SequenceId| {
             let sequence = &self.sequences[&id];
@@ -55,7 +55,8 @@ impl Scheduler {
         oversized
     }
 
-    /// Drops all KV of a model. Its running sequences return to the front of the queue, and lose no token.
+    /// Drops all KV of a model. The model's running sequences are requeued at the front, and keep their generated
+    /// tokens.
     pub fn drop_kv(&mut self, model: &ModelName) {
         let of_model = self.running().filter(|(_, sequence)| sequence.model == *model);
         for id in of_model.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -72,7 +73,8 @@ impl Scheduler {
         self.cache.has_ops()
     }
 
-    /// Takes the KV memory operations since the last call. The engine must execute them before the next step.
+    /// Takes the KV memory operations (such as allocations and copies) that were planned since the last call. The
+    /// engine must execute them before the next step.
     pub fn kv_ops(&mut self) -> Vec<(ModelName, KvOp)> {
         self.cache.drain_ops()
     }
@@ -82,7 +84,7 @@ impl Scheduler {
         Some(self.cache.slot(self.sequences.get(&id)?.row?))
     }
 
-    /// Bytes of all KV rows and checkpoints.
+    /// Total bytes of allocated KV, running or cached, including recurrent-state checkpoints.
     pub fn kv_allocated(&self) -> u64 {
         self.cache.allocated()
     }

@@ -6,18 +6,19 @@ use super::Scheduler;
 use crate::kv_cache::{MIN_BRANCH_TOKENS, common_prefix};
 use crate::sequence::{RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
-/// Number of waiting prompts that a new batch sequence is compared with.
+/// Maximum number of waiting prompts that are searched for a prefix in common with a newly admitted sequence.
 const COMPARED_PROMPTS: usize = 16;
 
-/// Whether a new sequence should wait, because a running batch sequence is about to prefill a prefix of it.
+/// Whether a new sequence should stay queued, because a running batch sequence is about to prefill a prefix that they
+/// share.
 pub(super) fn waits_for_prefix(scheduler: &Scheduler, id: SequenceId) -> bool {
     let sequence = &scheduler.sequences[&id];
     let is_new = sequence.admitted == 0 && sequence.queue_key != RESUMED_QUEUE_KEY;
     is_new && scheduler.running().any(|(_, other)| prefills_prefix_of(other, sequence))
 }
 
-/// Lengths of the prefixes that a batch sequence shares with the next waiting ones. They tell a job's first request
-/// where the others will need a checkpoint.
+/// Lengths of the prefixes that a batch sequence shares with the next waiting batch sequences. The sequence checkpoints
+/// its recurrent states at such a position, so that the waiting ones can reuse the prefix.
 pub(super) fn shared_with_waiting(scheduler: &Scheduler, id: SequenceId) -> Vec<u32> {
     let sequence = &scheduler.sequences[&id];
     let others = scheduler.waiting[Class::Batch].iter().filter(|(_, other)| *other != id);

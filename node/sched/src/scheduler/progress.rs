@@ -1,4 +1,4 @@
-//! Estimates how far a prefill has come, and how long it takes at the machine's best speed.
+//! Estimates a prefill's progress, its remaining time, and its total time at the best speed measured on this machine.
 
 use std::time::Duration;
 
@@ -8,19 +8,20 @@ use pomona_common::protocol::prefill::PrefillProgress;
 use super::Scheduler;
 use crate::sequence::{Phase, SequenceId};
 
-/// The engine's data on a prefill in progress, which the scheduler does not track.
+/// Measurements of a running prefill that the engine supplies, because the scheduler does not track them.
 #[derive(Debug, Clone, Copy)]
 pub struct PrefillSoFar {
     /// Number of prompt tokens that came from a cache.
     pub cached: u32,
     pub elapsed: Duration,
-    /// Share of the layers that the prefill's interrupted step has completed. This smooths progress, since one step of
-    /// a large model takes many seconds.
+    /// Fraction of the layers that the current, interrupted forward pass has completed. Lets progress advance within a
+    /// pass, which can take many seconds for a large model.
     pub share_of_step: f64,
 }
 
 impl Scheduler {
-    /// The progress event for a sequence's prefill; `None` while the sequence waits for a slot or for restored KV.
+    /// Builds the progress event for a sequence's prefill. `None` while the sequence is queued, or while its KV is
+    /// being loaded from disk or from another node.
     pub fn prefill_event(
         &self,
         id: SequenceId,
@@ -40,8 +41,8 @@ impl Scheduler {
             Phase::Decode => end,
         };
 
-        // Extrapolate from this prefill's elapsed time. That includes throttling and other requests, and needs no
-        // earlier speed measurement.
+        // Extrapolate from this prefill's own elapsed time, which already reflects throttling and competing requests,
+        // and is available without an earlier speed measurement.
         let work = |from: u32, to: u32| f64::from(to - from) * chunks.cost.relative(from.midpoint(to));
         let left_s = so_far.elapsed.as_secs_f64() * work(position, end) / work(start, position);
         let best_s = chunks.meter.best_prefill_s(now).map(|seconds| seconds * work(start, end));

@@ -1,7 +1,8 @@
-//! Shares the slots and the queue of a class fairly among callers.
+//! Shares the slots and the queue of a priority class fairly among *callers* (API clients). A *slot* is room for one
+//! running sequence.
 //!
-//! Sharing only chooses among sequences that could be admitted now. So it preempts nothing, and leaves no slot free
-//! that first-come, first-served admission would fill.
+//! Fair sharing only chooses among sequences that could be admitted now. It therefore never causes a preemption, and
+//! leaves no slot free that first-come, first-served admission would fill.
 
 #[cfg(test)]
 mod tests;
@@ -14,8 +15,9 @@ use pomona_common::policy::callers::{count_by_caller, displaced_entry};
 use super::Scheduler;
 use crate::sequence::{NewSequence, RESUMED_QUEUE_KEY, SequenceId};
 
-/// The sequences that take precedence over `first`, best first: the next one of each caller with fewer running
-/// sequences. `behind` is the rest of the queue.
+/// The waiting sequences that should be admitted in preference to `first`. For each caller with fewer running sequences
+/// than the caller of `first`, takes that caller's first sequence in `behind` (the rest of the queue). Sorted by the
+/// caller's number of running sequences, ascending.
 pub(super) fn rivals(scheduler: &Scheduler, first: SequenceId, behind: &[SequenceId]) -> Vec<SequenceId> {
     let first = &scheduler.sequences[&first];
     if first.queue_key == RESUMED_QUEUE_KEY || first.has_yielded_memory {
@@ -41,7 +43,7 @@ pub(super) fn rivals(scheduler: &Scheduler, first: SequenceId, behind: &[Sequenc
     rivals
 }
 
-/// The sequence that is pushed out of a full queue to make room for a new one, if fair sharing allows that.
+/// Selects the sequence to drop from a full queue to make room for `new`. `None` if `new` should be rejected instead.
 pub(super) fn displaced_by(scheduler: &Scheduler, new: &NewSequence) -> Option<SequenceId> {
     let queue = scheduler.waiting[new.class].iter().map(|(_, id)| (*id, &scheduler.sequences[id]));
     let waiting: Vec<_> = queue

@@ -1,7 +1,10 @@
-//! Counts the slots that are open to a sequence, and orders the queue for them.
+//! Counts the slots that a sequence may take, and orders the admission queue. A *slot* is room for one running
+//! sequence.
 //!
-//! Some interactive slots are *reserved* for editors. Batch has *guaranteed* slots, which need no spare capacity, and
-//! beyond them *overflow* slots, which do (`GUARANTEED_BATCH_SLOTS`). More urgent classes can preempt either kind.
+//! The priority classes are interactive, background and batch. Some interactive slots are *reserved* for *editor*
+//! requests: those that a client explicitly marked as interactive, such as code completions. The batch class may always
+//! fill `GUARANTEED_BATCH_SLOTS` slots, and further *overflow* slots only when the machine has spare capacity. More
+//! urgent classes can preempt batch sequences in either kind of slot.
 
 use pomona_common::{Class, GUARANTEED_BATCH_SLOTS};
 
@@ -15,8 +18,8 @@ use crate::sequence::{RESUMED_QUEUE_KEY, Sequence, SequenceId};
 pub(super) enum SlotClass {
     /// An editor's request may take any interactive slot.
     Editor,
-    /// A one-off interactive request, such as a search's embedding, may also take half of the slots reserved for
-    /// editors.
+    /// An interactive request outside any conversation, such as the embedding of a search query. May take the
+    /// unreserved interactive slots, and half of those reserved for editors.
     OneOff,
     /// A request that names no class may take the interactive slots that are not reserved for editors.
     Unmarked,
@@ -50,7 +53,7 @@ fn running(scheduler: &Scheduler, class: Class) -> u32 {
     scheduler.sequence_counts(Some(class), None).running
 }
 
-/// Number of unused slots that are reserved for editors and closed to this slot class.
+/// Number of free slots that this kind of request must leave for editor requests.
 fn reserved_for_editors(scheduler: &Scheduler, slot_class: SlotClass) -> u32 {
     let reserved = match slot_class {
         SlotClass::Editor | SlotClass::LessUrgent(Class::Batch) => return 0,
@@ -60,14 +63,15 @@ fn reserved_for_editors(scheduler: &Scheduler, slot_class: SlotClass) -> u32 {
     reserved.saturating_sub(scheduler.running().filter(|(_, sequence)| sequence.is_editors()).count() as u32)
 }
 
-/// Number of slots that this slot class may still take under its priority class's limit.
+/// Number of slots that this kind of request may still take before its priority class reaches `max_slots`.
 pub(super) fn left_in_class(scheduler: &Scheduler, slot_class: SlotClass) -> u32 {
     let class = slot_class.class();
     let reserved = if class == Class::Interactive { reserved_for_editors(scheduler, slot_class) } else { 0 };
     scheduler.paced_knobs().class(class).max_slots.saturating_sub(running(scheduler, class) + reserved)
 }
 
-/// Number of the engine's total slots that are open to this slot class, after `preempted` batch sequences have left.
+/// Number of the engine's `total_slots` that this kind of request could take if `preempted` batch sequences were
+/// preempted. Slots reserved for other requests do not count.
 pub(super) fn free_slots(scheduler: &Scheduler, slot_class: SlotClass, preempted: u32) -> u32 {
     let paced = scheduler.paced_knobs();
     let reserved = |class: Class| match class == slot_class.class() {
@@ -80,7 +84,7 @@ pub(super) fn free_slots(scheduler: &Scheduler, slot_class: SlotClass, preempted
     (scheduler.knobs.total_slots + preempted).saturating_sub(scheduler.running().count() as u32 + closed)
 }
 
-/// Number of new sequences of this slot class that would get a slot now.
+/// Number of new requests of this kind that would get a slot now, counting slots that preemption would free.
 pub(super) fn slots_left(scheduler: &Scheduler, slot_class: SlotClass) -> u32 {
     if scheduler.knobs.class(slot_class.class()).is_paused() {
         return 0;
@@ -95,8 +99,9 @@ pub(super) fn are_guaranteed_slots_taken(scheduler: &Scheduler) -> bool {
     running(scheduler, Class::Batch) >= GUARANTEED_BATCH_SLOTS
 }
 
-/// The waiting sequences of a class in admission order: resumed ones, then editors' requests, then the rest. A long
-/// prompt that waits for memory ranks with the editors' requests, which could otherwise starve it.
+/// The waiting sequences of a class in admission order: those that continue an earlier generation, then editor
+/// requests, then the rest. A long prompt that waits for KV memory ranks equal to editor requests, so that they cannot
+/// starve it.
 pub(super) fn queue(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
     let mut queue = Vec::from_iter(scheduler.waiting[class].iter().map(|(_, id)| *id));
     if class == Class::Interactive {

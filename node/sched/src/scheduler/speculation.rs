@@ -1,4 +1,5 @@
-//! Adds speculative draft tokens to decode steps, and records those that the engine accepted.
+//! Speculative decoding: adds draft tokens to decode steps, and records which ones the engine accepted. Drafts come
+//! from an n-gram lookup in the sequence's own tokens, or from a *drafter*: an MTP head or a draft model.
 
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use crate::sequence::{Phase, SequenceId};
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
-/// Most running sequences at which speculation is used. Larger batches already use the device well.
+/// Maximum number of running sequences for speculative decoding. Larger batches already use the device well.
 const MAX_DRAFTING_SEQUENCES: usize = 4;
-/// Most draft tokens while other sequences, or an editor's next request, may be waiting for the step.
+/// Maximum draft length while the step could delay other sequences, or an expected request from a code editor.
 const SHARED_DEPTH: u32 = 3;
 
 impl Scheduler {
@@ -31,7 +32,8 @@ impl Scheduler {
         self.depths.insert(model.clone(), DepthChooser::new(depth));
     }
 
-    /// Discards a model's speculation timings, after its choice of kernels has changed.
+    /// Discards the step timings from which a model's draft length is chosen. Call this when the model switches
+    /// kernels.
     pub fn relearn_drafts(&mut self, model: &ModelName) {
         if let Some(chooser) = self.depths.get_mut(model) {
             chooser.relearn();
@@ -45,9 +47,14 @@ impl Scheduler {
         }
     }
 
-    /// Adds n-gram drafts to a new step where they pay off. If the MTP head or draft model pays off more, returns a
-    /// draft length for each sequence instead: the engine then adds at most that many drafts, and writes their times to
-    /// [`Step::drafting`]. [`Scheduler::accept_drafts`] must be called before the step completes.
+    /// Plans speculative decoding for a new step, using the kind of draft with the highest expected throughput.
+    ///
+    /// - N-gram lookup: adds the drafts to `step`, and returns an empty vector.
+    /// - Drafter: returns a maximum draft length for each sequence. The engine then generates the drafts, and records
+    ///   the time taken in [`Step::drafting`].
+    /// - No speculation: returns an empty vector.
+    ///
+    /// Call [`Scheduler::accept_drafts`] before [`Scheduler::complete`].
     pub fn add_drafts(&mut self, step: &mut Step) -> Vec<u32> {
         if !self.may_draft(step) {
             return Vec::new();
@@ -65,7 +72,7 @@ impl Scheduler {
         if let Some(chooser) = self.depths.get_mut(&step.model) {
             step.drafting.source = std::mem::replace(&mut chooser.expected, plan.map(|plan| plan.source));
         }
-        // A step that the engine queued ahead (pipelined) is already computed, so it is too late for drafts.
+        // If the engine launched this step early, before it was scheduled (`is_ahead`), drafts can no longer be added.
         let Some(Plan { source, depth, .. }) = plan.filter(|_| !is_ahead) else {
             return Vec::new();
         };
@@ -73,8 +80,9 @@ impl Scheduler {
         let depth_of = |row: &RowWork| depth.min(self.room_for_drafts(row));
         let is_long = |row: &RowWork| depth_of(row) > self.short_depth(&step.model);
         if step.rows.iter().any(is_long) {
-            // Verifying a long draft can take as long as several decode steps, so move it to an interruptible tier. Its
-            // sequence runs alone, so that tier has no interrupted step.
+            // Verifying a long draft can take as long as several decode steps, so make the step interruptible by
+            // lowering its priority to at least `Tier::Unmarked`. No interrupted step can be waiting in that tier,
+            // because long drafts are used only when there is a single sequence.
             step.tier = step.tier.max(Tier::Unmarked);
         }
         if source == Source::Drafter {
@@ -91,8 +99,8 @@ impl Scheduler {
         Vec::new()
     }
 
-    /// Whether speculation pays off for this step's sequences, so that the engine should not queue their next step
-    /// ahead without drafts.
+    /// Whether this step's sequences are expected to benefit from speculation. If so, the engine should not launch
+    /// their next step early, because such a step cannot include drafts.
     pub fn expects_drafts(&self, step: &Step) -> bool {
         self.may_draft(step) && self.plan_drafts(step).is_some()
     }
@@ -121,7 +129,8 @@ impl Scheduler {
                 continue;
             };
             if let Some(row) = sequence.row {
-                // Rejected drafts have also overwritten entries in the ring buffers of sliding windows.
+                // Rejected drafts were written to the sliding-window ring buffers too, so tell the cache about every
+                // token that the step processed.
                 self.cache.abandon_step(row, work.fed());
             }
             let count = accepted(work.id);
@@ -133,7 +142,8 @@ impl Scheduler {
     }
 
     fn may_draft(&self, step: &Step) -> bool {
-        // Health checks and other one-off requests get no drafts, since they measure the speed without speculation.
+        // Health checks and other requests outside a conversation get no drafts, so that a health check measures plain
+        // decode speed.
         let decodes = |row: &RowWork| {
             let sequence = self.sequences.get(&row.id);
             sequence.is_some_and(|sequence| sequence.phase == Phase::Decode && !sequence.caching.is_one_off())
@@ -141,8 +151,8 @@ impl Scheduler {
         self.speculates && step.rows.iter().all(decodes) && self.running().count() <= MAX_DRAFTING_SEQUENCES
     }
 
-    /// Most draft tokens that fit the sequence's token limit, its KV row and the attention launch limit. The step's own
-    /// token counts too.
+    /// Maximum number of draft tokens for a sequence. Together with the regular decode token, they must fit in the
+    /// sequence's remaining output tokens, its KV buffer and the limit on queries per attention kernel launch.
     fn room_for_drafts(&self, row: &RowWork) -> u32 {
         let in_row = row.kv_slot.capacity.saturating_sub(row.start + row.len);
         let max_queries = self.launch_limits.max_queries(row.start + row.len);
@@ -159,7 +169,7 @@ impl Scheduler {
         chooser.map_or(0, |chooser| chooser.depth.cost().short_depth)
     }
 
-    /// The longest draft that fits the scratch memory, and does not make other requests wait long.
+    /// Maximum draft length that fits the memory budget for temporary tensors, and does not delay other requests much.
     fn max_depth(&self, step: &Step, source: Source) -> u32 {
         let is_unsliced = source == Source::Drafter || !step.is_interruptible();
         if (is_unsliced && self.now < self.editor_active_until) || self.sequences.len() > 1 {
@@ -173,7 +183,8 @@ impl Scheduler {
         cost.within_memory(chunks.cost, state, step.context(), self.scratch)
     }
 
-    /// The draft source and length with the highest expected throughput; `None` if speculation does not pay off.
+    /// Chooses the kind of draft (n-gram lookup or drafter) and the draft length with the highest expected throughput.
+    /// `None` if speculation does not pay off.
     fn plan_drafts(&self, step: &Step) -> Option<Plan> {
         let chooser = self.depths.get(&step.model)?;
         let has_drafter = chooser.has_drafter && self.running().count() <= MAX_DRAFTER_SEQUENCES;

@@ -1,5 +1,5 @@
-//! The scheduler's interface to pipeline stages: sequences that compute a range of layers for a prompt that several
-//! engines prefill together.
+//! Scheduling for pipeline-parallel prefill, in which several engines prefill one prompt together. Each engine runs one
+//! *stage*: a sequence that computes only a range of the layers.
 
 #[cfg(test)]
 mod tests;
@@ -13,11 +13,12 @@ use crate::row_cost::RowCost;
 use crate::sequence::{NewSequence, SequenceId, Stage};
 
 impl Scheduler {
-    /// Queues a pipeline stage as background work, with the KV cost of its layers. Its KV only counts against the
-    /// budget: the engine allocates it without a [`KvOp`](crate::KvOp), and no prompt reuses it.
+    /// Queues a stage as background work. `cost` gives the KV memory that the stage's layers need. The scheduler only
+    /// charges that memory to the KV budget: the engine allocates it without a [`KvOp`](crate::KvOp), and it never
+    /// enters the prefix cache.
     ///
     /// # Errors
-    /// As [`Scheduler::submit`].
+    /// The same as for [`Scheduler::submit`].
     pub fn submit_stage(&mut self, new: NewSequence, cost: RowCost, now: Duration) -> Result<(), Refusal> {
         let (id, class) = (new.id, Class::Background);
         self.submit(NewSequence { class, ..new }, now)?;
@@ -27,7 +28,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Lets a pipeline stage prefill up to this position, which is 0 at first. A step that has begun is not affected.
+    /// Allows a stage to prefill the first `tokens` tokens of its prompt. The limit starts at 0. A change does not
+    /// affect a step that has already begun.
     pub fn limit_stage(&mut self, id: SequenceId, tokens: u32) {
         if let Some(stage) = self.sequences.get_mut(&id).and_then(|one| one.stage.as_mut()) {
             stage.limit = tokens;

@@ -1,12 +1,15 @@
-//! Selects the tier of the next step, then its model.
+//! Selects the tier (priority level) and the model that run next.
 //!
-//! A *turn* is a step, or one time slice of an interrupted step. The most urgent tier with work (`top`) runs. With each
-//! of its steps, every less urgent tier earns *credit*, and takes a turn once it has earned a whole one. A tier that
-//! only decodes, on the model that runs, needs no step of its own: its decodes piggyback on the more urgent step,
-//! unless that is a pipeline stage's. Within a tier, slices of the vision tower alternate with steps.
+//! A *step* is one forward pass. An interruptible step runs in *time slices*, between which more urgent work may run. A
+//! *turn* is a step, or one time slice of it. Normally the most urgent tier with work (`top`) runs. With each step of
+//! `top`, every less urgent tier earns *credit*. A tier with `TURN_COST` credit is *due*, and spends it on a turn.
 //!
-//! Several long prompts at once are a *burst*. Without an editor they get extra turns, so that they begin to decode
-//! soon after each other and can be batched.
+//! A due tier that only has decodes, all on the model that is about to run, needs no step of its own: its decodes
+//! *piggyback* on (join) the more urgent step, unless that step is a stage of a pipeline-parallel prefill. Within a
+//! tier, time slices of the vision encoder (*vision tower*) alternate with steps.
+//!
+//! A *burst* is several long prompts in prefill at once. Unless a latency-critical request from a code editor is
+//! present or expected, a burst gets extra turns, so that its prompts start decoding close together and can be batched.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,35 +20,36 @@ use crate::scheduler::Scheduler;
 use crate::sequence::{Phase, Sequence, SequenceId};
 use crate::tier::Tier;
 
-/// Most consecutive times that a prefill for a first token may overtake a tier or model whose turn is due.
+/// Maximum number of consecutive times that an interactive prefill may run ahead of a tier or model that is due.
+/// Running ahead shortens the time to first token.
 const FIRST_TOKENS_IN_A_ROW: u32 = 4;
 /// Credit that a tier spends on one turn (a step or time slice). Credit is counted in percent of a turn.
 const TURN_COST: u32 = 100;
-/// Credit that long interactive prompts earn with each step of short prompts and decodes: two time slices. Beside one
-/// decoding stream on a CPU, both then get about half of the time.
+/// Credit that the long-prompt tier earns with each step of a more urgent tier: enough for two time slices. On a CPU
+/// with one decoding sequence, prefill and decode then each get about half of the time.
 const LONG_PROMPTS_SHARE: u32 = 2 * TURN_COST;
-/// Longest time from the start of a decode step in which a burst of long prompts gets extra time slices. It leaves a
-/// quarter of a second for the last slice and other classes, so that tokens are at most a second apart.
+/// A burst gets extra time slices for at most this long after a decode step starts. The aim is at most one second
+/// between tokens, with 250 ms left for the last slice and for other tiers.
 const MAX_BURST_GAP: Duration = Duration::from_millis(750);
-/// Time slices of the vision tower that count as one step of a long prompt when other tiers earn credit. Such a step
-/// takes half a slice to a whole one for each layer, and models have 32 layers or more.
+/// Other tiers earn one step's credit for every this many time slices of the vision tower. For comparison, a step of a
+/// long prompt takes half a slice to one slice per layer, and models have 32 layers or more.
 const TOWER_SLICES_PER_STEP: u32 = 16;
 
-/// The state of time sharing among tiers and models, kept between steps.
+/// Credits and counters for sharing time among tiers and models, kept between steps.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Turns {
     /// The run time that each tier has earned, in percent of a turn.
     credit: [u32; Tier::COUNT],
-    /// Consecutive times that a prefill for a first token has overtaken a due tier. The next field counts the same for
-    /// models.
+    /// Number of consecutive times that an interactive prefill has run ahead of a due tier. `passed_model` counts the
+    /// same for models.
     passed_tier: u32,
     passed_model: u32,
     /// The step number at which each model last ran in each tier, for round-robin order.
     last_run: BTreeMap<(Tier, ModelName), u64>,
     steps: u64,
-    /// Whether the vision tower had the last turn of its tier, so that a step comes next.
+    /// Whether the vision tower ran in the tier's previous turn. If so, a step runs next.
     has_encoded: bool,
-    /// Interactive time slices of the vision tower since other tiers last earned credit for them.
+    /// Time slices that the vision tower has used for interactive requests since the other tiers last earned credit.
     tower_slices: u32,
     burst: BurstTurns,
 }
@@ -59,8 +63,8 @@ struct BurstTurns {
 }
 
 impl BurstTurns {
-    /// The extra time slices earned by a decode step that begins `now`. With the usual two, `n` prompts get `2n²`
-    /// slices.
+    /// Computes the extra time slices that a burst may use after the decode step that begins `now`. Together with the
+    /// two regular slices (`LONG_PROMPTS_SHARE`), `n` prompts get `2n²` slices.
     fn earned(prompts: u32, answering_models: u32, now: Duration) -> Self {
         let left = 2 * (prompts * prompts).saturating_sub(1);
         Self { left, until: now + MAX_BURST_GAP / answering_models.max(1), are_used: false }
@@ -97,9 +101,9 @@ impl Turn {
 pub(crate) struct NewStep {
     pub(crate) tier: Tier,
     pub(crate) model: ModelName,
-    /// The less urgent tiers whose decodes piggyback on this step.
+    /// For each tier, whether its decodes piggyback on this step.
     piggybacks: [bool; Tier::COUNT],
-    /// Whether this step is decode-only, because a burst of long prompts has already delayed the decodes.
+    /// Whether this step excludes prefills, because a burst of long prompts has already delayed the decodes.
     is_for_answers: bool,
 }
 
@@ -210,7 +214,7 @@ impl WorkByTier {
     }
 }
 
-/// Credit that a tier earns with each step of a more urgent tier, in percent of a turn.
+/// Credit that `tier` earns with each step of a more urgent tier, in percent of a turn.
 fn share(knobs: &EngineKnobs, tier: Tier) -> u32 {
     match tier {
         Tier::Unmarked => TURN_COST,
@@ -261,7 +265,8 @@ pub(crate) fn next(scheduler: &mut Scheduler, now: Duration) -> Option<Turn> {
     Some(Turn::Begin(NewStep { tier, model, piggybacks, is_for_answers }))
 }
 
-/// Number of long prompts that wait behind interactive decodes; 0 while an editor is active.
+/// Number of long prompts that compete with the most urgent tier (`Tier::Interactive`); 0 if that tier has no work, or
+/// if an editor request is present or expected.
 fn burst_prompts(scheduler: &Scheduler, by_tier: &WorkByTier, top: Tier) -> u32 {
     if top != Tier::Interactive || !by_tier.of(Tier::LongPrompts).has_steps() || scheduler.has_editor() {
         return 0;
@@ -288,8 +293,8 @@ impl Turns {
         }
     }
 
-    /// Whether this turn of the top tier earns the other tiers credit. Interactive work earns them credit once per
-    /// step, and other work once per time slice.
+    /// Whether the less urgent tiers earn credit for this turn of `top`. They earn credit once per step if `top` is
+    /// interactive, and once per time slice otherwise.
     fn counts_for_others(&mut self, top: Tier, tier_work: &TierWork, is_encoding: bool) -> bool {
         if top.class() != Class::Interactive {
             true
@@ -302,7 +307,7 @@ impl Turns {
 
     fn earn_credit(&mut self, by_tier: &WorkByTier, top: Tier, knobs: &EngineKnobs) {
         for other in by_tier.below(top) {
-            // Cap the credit, so that an overtaken tier gets one turn afterwards, not several in a row.
+            // A tier that is already due earns no more credit, so that it cannot save up turns while it is delayed.
             let credit = &mut self.credit[other.index()];
             if *credit < TURN_COST {
                 *credit += share(knobs, other);
@@ -310,7 +315,8 @@ impl Turns {
         }
     }
 
-    /// Selects the less urgent tiers whose decodes piggyback on this model's step, and charges each one turn.
+    /// Selects the less urgent tiers whose decodes piggyback on this model's step, and deducts `TURN_COST` from the
+    /// credit of each.
     fn take_piggybacks(
         &mut self,
         by_tier: &WorkByTier,
@@ -318,7 +324,7 @@ impl Turns {
         model: &ModelName,
     ) -> [bool; Tier::COUNT] {
         let mut piggybacks = [false; Tier::COUNT];
-        // A pipeline stage runs only some of the layers, so no decode can join its step.
+        // A stage of a pipeline-parallel prefill runs only some of the layers, so no decode can join its step.
         if tier == Tier::Stage {
             return piggybacks;
         }
@@ -356,7 +362,7 @@ impl Turns {
         }
     }
 
-    /// Selects the tier that runs during a throttling pause of agents: a non-interactive one that has earned a turn.
+    /// Selects a due non-interactive tier to run while throttled interactive work pauses, and deducts its credit.
     fn tier_in_rest(&mut self) -> Option<Tier> {
         let mut others = Tier::ALL.into_iter().filter(|tier| tier.class() != Class::Interactive);
         let tier = others.find(|tier| self.credit[tier.index()] >= TURN_COST)?;
@@ -371,14 +377,14 @@ impl Turns {
         self.has_encoded.then_some(id)
     }
 
-    /// Counts a time slice of the vision tower. Returns whether it completes the equivalent of one step.
+    /// Counts a time slice of the vision tower. Returns `true` once every `TOWER_SLICES_PER_STEP` calls.
     fn count_tower_slice(&mut self) -> bool {
         self.tower_slices = (self.tower_slices + 1) % TOWER_SLICES_PER_STEP;
         self.tower_slices == 0
     }
 
-    /// Selects the model that has waited longest. A model with a request waiting for its first token overtakes it, but
-    /// only a few times in a row.
+    /// Selects the model that has waited longest. If `first_token` is set, a model with a request in prefill goes first
+    /// instead, at most `FIRST_TOKENS_IN_A_ROW` times in a row.
     fn model(&mut self, tier: Tier, tier_work: &TierWork, first_token: bool) -> Option<ModelName> {
         let longest = self.longest_waiting(tier, tier_work.models.iter())?;
         let owing = tier_work.models.iter().filter(|work| first_token && work.owes_first_token);

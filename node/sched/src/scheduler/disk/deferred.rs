@@ -1,8 +1,9 @@
-//! Defers writing a conversation's tails (state snapshots), because its next turn would supersede them. *Releasing* a
-//! deferred save queues it again, as [final](SavePlan::is_final).
+//! Defers writing a conversation's *tails* to disk, because the conversation's next request would replace them. A tail
+//! is the last part of a saved KV prefix, and includes a snapshot of the model's recurrent states and sliding windows.
+//! *Releasing* a deferred save queues it for writing, with [`SavePlan::is_final`] set.
 //!
-//! A 27B model's tail has over 150 MB, so writing one after each turn would wear the SSD. A crash loses a deferred
-//! tail.
+//! For a 27B model a tail exceeds 150 MB, so writing one after each request would wear out the SSD. In exchange, a
+//! crash loses the deferred tails.
 
 #[cfg(test)]
 mod tests;
@@ -16,10 +17,10 @@ use crate::kv_cache::{KvCache, Prompt, SavePlan};
 use crate::scheduler::Scheduler;
 use crate::sequence::Sequence;
 
-/// Idle time after which a conversation's deferred state snapshots are written, so that they are on disk within a
-/// minute.
+/// A conversation's deferred tails are written once it has been idle for this long, so that they reach the disk within
+/// a minute.
 const IDLE_TIME: Duration = Duration::from_secs(50);
-/// Most conversations with a deferred save. Beyond that, the oldest is written.
+/// Maximum number of conversations with a deferred save. At the limit, the oldest save is written to make room.
 const MAX_DEFERRED: usize = 32;
 
 #[derive(Debug, Clone)]
@@ -64,8 +65,8 @@ impl Saves {
 }
 
 impl Scheduler {
-    /// Queues the chosen deferred saves for writing, the latest first, since a shutdown may not have time for all.
-    /// Returns whether any was chosen.
+    /// Queues the deferred saves that match `is_chosen` for writing. The newest goes first, since a shutdown may not
+    /// leave time for all. Returns whether any matched.
     fn release_where(&mut self, now: Duration, is_chosen: impl Fn(&Self, &Deferred) -> bool) -> bool {
         let count = self.saves.deferred.len();
         for index in (0..count).rev() {
@@ -76,7 +77,8 @@ impl Scheduler {
         self.saves.deferred.len() < count
     }
 
-    /// Queues the deferred saves of idle conversations for writing, and those that a prompt is waiting for.
+    /// Queues the deferred saves of idle conversations for writing. If a prompt is waiting to evict unsaved KV, also
+    /// queues those of all conversations that have no running request.
     pub fn release_due_saves(&mut self, now: Duration) {
         for one in self.saves.deferred.iter_mut().filter(|one| one.idle_at <= now) {
             if self.sequences.values().any(|next| one.is_continued_by(next)) {
@@ -88,13 +90,13 @@ impl Scheduler {
         });
     }
 
-    /// Queues deferred saves for writing: one model's before its unload, or all before a shutdown.
+    /// Queues deferred saves for writing: those of `model` before it is unloaded, or all (`None`) before a shutdown.
     pub fn release_saves(&mut self, model: Option<&ModelName>, now: Duration) {
         self.release_where(now, |_, one| model.is_none_or(|model| one.plan.model == *model));
     }
 
-    /// Queues the deferred saves whose state snapshots would be evicted by a new KV `budget`, in bytes, or by memory
-    /// pressure. Returns whether there are any.
+    /// Queues for writing the deferred saves whose tails would be evicted if the KV budget became `budget` bytes, or if
+    /// memory pressure began (`begins_pressure`). Returns whether any save was queued.
     pub fn release_saves_before_eviction(
         &mut self,
         budget: u64,
@@ -110,12 +112,13 @@ impl Scheduler {
         self.release_where(now, |scheduler, one| one.tails_in(&shrunk) < one.tails_in(&scheduler.cache))
     }
 
-    /// Drops the deferred part of a save that has already written all its state snapshots, or cannot write.
+    /// Cancels the deferred write of `plan`'s tails. Call this when they are already on disk, or when the save has
+    /// failed.
     pub fn cancel_deferred_save(&mut self, plan: &SavePlan) {
         self.saves.deferred.retain(|one| one.plan != *plan);
     }
 
-    /// Whether conversations other than this prompt's have state snapshots that exist only in memory.
+    /// Whether another conversation than that of `prompt` may have tails that exist only in memory.
     pub(super) fn has_unsaved_tails(&self, prompt: Prompt<'_>) -> bool {
         let is_other = |one: &Deferred| !one.plan.is_continued_by(prompt) && !one.is_running(self);
         self.saves.has_released || self.saves.deferred.iter().any(is_other)
