@@ -216,10 +216,10 @@ mod tests {
             state.sampling.0.push_back(revision.clone());
 
             let is_released = released.split(' ').any(|name| name == field);
-            let expected = if is_released { 15..=15 } else { 23..=pomona_wire::stored::VERSION };
             for since in [Command::SetSampling(revision).since(), state.since()] {
+                let is_new = since > 22 && since <= pomona_wire::stored::VERSION;
                 assert!(
-                    expected.contains(&since),
+                    if is_released { since == 15 } else { is_new },
                     "give `{field}` a new stored version in `sampling_field_since`"
                 );
             }

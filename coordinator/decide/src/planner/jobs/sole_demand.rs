@@ -22,7 +22,7 @@ impl<'a> Planning<'a> {
     }
 
     fn has_only_job_demand(&self, model: &ModelName, backlogs: &[Backlog<'a>]) -> bool {
-        // The time of last use may be recorded up to `USE_STEP_S` late.
+        // The leader may record a job's last request after the job has ended, so allow `USE_STEP_S` for that.
         let last_use_s = self.state.placement.used_s(model).saturating_sub(USE_STEP_S);
         let is_last_user = self.state.batches.jobs.values().any(|job| {
             job.spec.model.as_ref() == Some(model)
