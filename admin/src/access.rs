@@ -128,10 +128,7 @@ fn names_only(state: &ClusterState, text: &str, node: NodeId) -> bool {
 fn coordinator_machines(state: &ClusterState) -> String {
     let names = state.coordinators.values().map(|record| record.name.as_str());
     let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
-    match names.is_empty() {
-        true => "a coordinator's machine".to_owned(),
-        false => names.join(" or "),
-    }
+    if names.is_empty() { "a coordinator's machine".to_owned() } else { names.join(" or ") }
 }
 
 fn needs_coordinator(state: &ClusterState, what: &str) -> AdminError {

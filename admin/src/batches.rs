@@ -51,7 +51,7 @@ impl BatchData {
         let files = state.batches.files.values();
         let uploads = files.filter(|file| file.purpose == FilePurpose::Batch && is_owner(file.owner));
         Self {
-            jobs: Vec::from_iter(jobs.into_iter().map(|(id, job)| listed(state, *id, job, None))),
+            jobs: jobs.into_iter().map(|(id, job)| listed(state, *id, job, None)).collect::<Vec<_>>(),
             uploads: uploads.count(),
         }
     }
@@ -172,7 +172,7 @@ pub fn machines(state: &ClusterState, job: &JobRecord) -> Vec<JobMachine> {
         let name = former.unwrap_or_else(|| state.node_name(node));
         JobMachine { node, name, lines }
     });
-    let mut machines = Vec::from_iter(machines);
+    let mut machines: Vec<_> = machines.collect();
     machines.sort_by_key(|machine| Reverse(machine.lines));
     machines
 }

@@ -226,7 +226,7 @@ mod tests {
 
     fn polls_until_the_end(stages: &[Stage]) -> Option<u32> {
         let on_node = |stage: &Stage| NodeProgress { node: "mini".into(), stage: stage.clone() };
-        let (nodes, mut watch) = (Vec::from_iter(stages.iter().map(on_node)), PullWatch::default());
+        let (nodes, mut watch) = (stages.iter().map(on_node).collect::<Vec<_>>(), PullWatch::default());
         (0..1000).find(|_| watch.has_ended(&nodes))
     }
 

@@ -50,7 +50,7 @@ fn is_typo(typed: &str, name: &str) -> bool {
 /// Edit distance in which a character typed two places early or late is one edit: `tnyi` for `tiny`.
 fn distance(typed: &str, name: &str) -> usize {
     let edits = strsim::osa_distance(typed, name);
-    let (typed, name) = (Vec::from_iter(typed.chars()), Vec::from_iter(name.chars()));
+    let (typed, name) = (typed.chars().collect::<Vec<_>>(), name.chars().collect::<Vec<_>>());
     let is_moved = |from: usize, to: usize| {
         let mut moved = typed.clone();
         let character = moved.remove(from);

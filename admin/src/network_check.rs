@@ -72,7 +72,7 @@ impl NetworkCheck {
     pub fn denial(&self) -> Option<Denial> {
         let refusal = self.subnets.iter().find_map(|one| one.refusal.as_ref())?;
         let denied = self.subnets.iter().filter(|one| one.refusal.is_some());
-        let subnets = Vec::from_iter(denied.map(|one| one.subnet));
+        let subnets: Vec<_> = denied.map(|one| one.subnet).collect();
         let is_total = subnets.len() == self.subnets.len();
         Some(Denial { subnets, is_macos: self.is_macos, error: refusal.error.clone(), is_total })
     }
@@ -108,7 +108,7 @@ impl Denial {
     }
 
     fn listed(&self, separator: &str) -> String {
-        let mut subnets = Vec::from_iter(self.subnets.iter().map(Subnet::to_string));
+        let mut subnets: Vec<_> = self.subnets.iter().map(Subnet::to_string).collect();
         subnets.sort();
         subnets.dedup();
         subnets.join(separator)

@@ -123,9 +123,10 @@ fn pending_load(
         return Some((format!("on {node}, {crashes}"), format!("run `pomona doctor` on {node}")));
     }
     let detail = report.blocked.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
-    Some(match report.failed.contains(model) {
-        true => (format!("{node} failed to load it{detail}"), format!("see `pomona logs` on {node}")),
-        false => (format!("{node} has not loaded it yet"), "wait until `pomona ps` lists it".to_owned()),
+    Some(if report.failed.contains(model) {
+        (format!("{node} failed to load it{detail}"), format!("see `pomona logs` on {node}"))
+    } else {
+        (format!("{node} has not loaded it yet"), "wait until `pomona ps` lists it".to_owned())
     })
 }
 

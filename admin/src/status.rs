@@ -247,7 +247,7 @@ impl Status {
         });
         let models = models.collect();
         let engine = own.as_ref().and_then(NodeStatus::engine);
-        let loaded = Vec::from_iter(engine.into_iter().flat_map(|engine| engine.models.keys().cloned()));
+        let loaded: Vec<_> = engine.into_iter().flat_map(|engine| engine.models.keys().cloned()).collect();
         let not_ready = loaded.is_empty().then(|| "no model is loaded on this machine".to_owned());
         Self {
             version: self.version,

@@ -109,9 +109,10 @@ impl Tool {
 
     pub fn context_warning(self, model: &str, context: u32) -> Option<String> {
         let (title, first, working) = (self.title(), self.first_prompt_tokens(), self.working_context());
-        let outcome = match context > first {
-            true => "so the conversation will be shortened often",
-            false => "so it will probably be refused",
+        let outcome = if context > first {
+            "so the conversation will be shortened often"
+        } else {
+            "so it will probably be refused"
         };
         (context < working).then(|| {
             format!(
@@ -228,7 +229,7 @@ impl Invocation {
 
     /// The arguments, each after a space.
     pub(crate) fn shell_arguments(&self) -> String {
-        String::from_iter(self.arguments.iter().map(|argument| format!(" {}", shell_word(argument))))
+        self.arguments.iter().map(|argument| format!(" {}", shell_word(argument))).collect::<String>()
     }
 }
 

@@ -107,7 +107,7 @@ impl TlsConfig {
     }
 
     pub(crate) fn problems(&self) -> Vec<String> {
-        let paths = Vec::from_iter(self.certificate.iter().chain(&self.key));
+        let paths: Vec<_> = self.certificate.iter().chain(&self.key).collect();
         let checks = [
             (
                 paths.len() == 1,

@@ -73,10 +73,7 @@ impl Config {
             }
         };
         // Without `--off` the command would also open a coordinator's endpoint to the network.
-        let off = match self.coordinator_http.ip().is_loopback() {
-            true => " --off",
-            false => "",
-        };
+        let off = if self.coordinator_http.ip().is_loopback() { " --off" } else { "" };
         Some(format!(
             "TLS is not configured any more, but stays on at the {}'s endpoint, with {certificate}. \
              `pomona config set {setting}` keeps it; `pomona listen --http{off} --no-tls` turns it off",

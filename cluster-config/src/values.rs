@@ -157,7 +157,7 @@ mod tests {
                 (config != defaults).then_some(config)
             });
             let pairs = changed.unwrap().values().into_iter().zip(defaults.values());
-            let keys = Vec::from_iter(pairs.filter(|(new, old)| new != old).map(|((key, _), _)| key));
+            let keys: Vec<_> = pairs.filter(|(new, old)| new != old).map(|((key, _), _)| key).collect();
             assert_eq!(keys, [row.key]);
         }
     }

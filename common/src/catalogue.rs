@@ -61,7 +61,7 @@ impl ModelDigests {
     /// Marks the digest of a chat model's weights with the size of its n-gram table, which stays on disk.
     pub fn of_weights_with_table(digest: &str, table_bytes: u64) -> String {
         let suffix = format!("{TABLE_MARK}{}", table_bytes.div_ceil(1 << 20));
-        String::from_iter(digest.chars().take(DIGEST_CHARS - suffix.len())) + &suffix
+        digest.chars().take(DIGEST_CHARS - suffix.len()).collect::<String>() + &suffix
     }
 
     /// Bytes of the model's n-gram table, rounded up to a mebibyte. Older nodes cannot open a model that has one.

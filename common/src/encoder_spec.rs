@@ -71,10 +71,7 @@ const YES_NO_FIELD: &str = " prompt=yes_no";
 impl EncoderSpec {
     /// Turns a reranker's logit into its score.
     pub fn score(&self, logit: f32) -> f32 {
-        match self.has_sigmoid {
-            true => 1.0 / (1.0 + (-logit).exp()),
-            false => logit,
-        }
+        if self.has_sigmoid { 1.0 / (1.0 + (-logit).exp()) } else { logit }
     }
 
     /// Writes the spec as a chat template. In that place it reaches every endpoint, and the template's digest covers it, so

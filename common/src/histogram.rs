@@ -103,9 +103,9 @@ mod tests {
             latencies.record(seconds * 1e3);
         }
 
-        let filled = Vec::from_iter(latencies.buckets().filter(|(_, count)| *count > 0));
+        let filled: Vec<_> = latencies.buckets().filter(|(_, count)| *count > 0).collect();
         assert_eq!(filled, [(131_072.0, 1), (1_048_576.0, 1), (4_194_304.0, 1)]);
-        let bounds = |of: &Histogram| Vec::from_iter(of.buckets().take(17).map(|(bound, _)| bound));
+        let bounds = |of: &Histogram| of.buckets().take(17).map(|(bound, _)| bound).collect::<Vec<_>>();
         assert_eq!(bounds(&latencies), bounds(&Histogram::new(1.0, 18)));
         // Every released version checks a peer's histogram by this rule.
         assert!(latencies.is_sound());

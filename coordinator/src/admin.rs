@@ -146,11 +146,12 @@ async fn current(admin: &Admin) -> Result<Arc<ClusterState>, AdminError> {
 
 /// Coordinators that were given up together may still have a quorum among themselves.
 fn require_member(admin: &Admin) -> Result<(), AdminError> {
-    match admin.backend.is_removed() {
-        true => Err(no_quorum(
+    if admin.backend.is_removed() {
+        Err(no_quorum(
             "this coordinator was removed from the cluster, so nothing was changed: see `pomona status`",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

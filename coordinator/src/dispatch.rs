@@ -269,9 +269,10 @@ impl Dispatcher {
         protocol: u16,
     ) -> Request {
         let (state, request) = (self.replica.known(), search.request);
-        let replicas = match request.has_long_context() {
-            true => self.snapshot(&state, request).rendezvous_order(request),
-            false => Vec::new(),
+        let replicas = if request.has_long_context() {
+            self.snapshot(&state, request).rendezvous_order(request)
+        } else {
+            Vec::new()
         };
         let is_live = |node| self.kv_source(node).is_some_and(|source| !source.report_age.is_late());
         let holders = Holders { replicas: &replicas, is_live: &is_live };

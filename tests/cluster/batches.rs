@@ -112,7 +112,7 @@ impl Site {
         }
         let machines = self.client().batch(id)["pomona"]["machines"].take();
         let count = |machine: &Value| machine["lines"].as_u64().expect("lines");
-        let by_machine = Vec::from_iter(machines.as_array().expect("machines").iter().map(count));
+        let by_machine: Vec<_> = machines.as_array().expect("machines").iter().map(count).collect();
         let figures =
             printed(json!({ "lines": lines, "kills": kills, "seconds": seconds, "by_machine": by_machine }));
         assert!(kills >= MIN_KILLS && by_machine.len() == self.nodes.len(), "{figures}");

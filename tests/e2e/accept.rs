@@ -220,7 +220,7 @@ fn only_the_machines_of_a_runs_start_get_its_load() {
     // An answer of another machine would stop the run.
     let named = ticket(start_at(&coordinator, &format!("--node second --clients=4 {QUICK_RUN}")), "Kept");
     assert_eq!(
-        Vec::from_iter(named["machines"].as_array().unwrap().iter().map(|row| &row["name"])),
+        named["machines"].as_array().unwrap().iter().map(|row| &row["name"]).collect::<Vec<_>>(),
         ["second"]
     );
     assert!(coordinator.pomona(&["accept", "--node=third"]).2.contains("no node is named `third`"));

@@ -94,11 +94,10 @@ impl Right {
             && self.text_ends.as_ref().is_none_or(|end| text.ends_with(end))
             && self.calls.as_ref().is_none_or(|right| *right == calls)
             && !self.cut_argument.as_ref().is_some_and(has);
-        match is_right {
-            true => Ok(()),
-            false => {
-                Err(format!("{}, calls {calls}, text {text:?}, reasoning {reasoning:.80?}", answer.finish))
-            }
+        if is_right {
+            Ok(())
+        } else {
+            Err(format!("{}, calls {calls}, text {text:?}, reasoning {reasoning:.80?}", answer.finish))
         }
     }
 }
@@ -129,9 +128,10 @@ fn check_references(port: u16, body: &Value, answer: &Answer) -> Result<(), Stri
     };
     let references = answer.turns.iter().map(|item| json!({ "type": "item_reference", "id": item["id"] }));
     let (referred, whole) = (prompt_tokens(references.collect())?, prompt_tokens(answer.turns.clone())?);
-    match referred == whole {
-        true => Ok(()),
-        false => Err(format!("a prompt of {referred} tokens by reference, of {whole} with the items")),
+    if referred == whole {
+        Ok(())
+    } else {
+        Err(format!("a prompt of {referred} tokens by reference, of {whole} with the items"))
     }
 }
 

@@ -68,7 +68,7 @@ impl Host {
         let command = finding["advice"].as_str().unwrap().split('`').nth(1).unwrap();
         let (ok, errors) = match command.strip_prefix("pomona ") {
             Some(arguments) => {
-                let (ok, _, errors) = at.machine.pomona(&Vec::from_iter(arguments.split(' ')));
+                let (ok, _, errors) = at.machine.pomona(&arguments.split(' ').collect::<Vec<_>>());
                 (ok, errors)
             }
             None => at.mac.run(command),
@@ -163,10 +163,7 @@ fn a_missing_or_failing_caffeinate_or_scutil_costs_one_warning() {
     for is_missing in [!cfg!(target_os = "macos"), false] {
         let mut desk = Host::new("desk");
         for tool in ["caffeinate", "scutil"] {
-            match is_missing {
-                true => desk.mac.remove_tool(tool),
-                false => desk.mac.break_tool(tool),
-            }
+            if is_missing { desk.mac.remove_tool(tool) } else { desk.mac.break_tool(tool) }
         }
         if is_missing {
             assert_eq!(desk.pull().matches("caffeinate failed").count(), 1);

@@ -196,7 +196,7 @@ fn machines_that_joined_after_a_backup_keep_their_roles() {
     let roles = || {
         let listed = first.json(&["nodes"]);
         let nodes = listed.as_array().unwrap().iter();
-        Vec::from_iter(nodes.map(|node| node["role"].as_str().unwrap().to_owned()))
+        nodes.map(|node| node["role"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     laptop.start_node("echo");
     rented.spawn_with(&["node"], "echo");

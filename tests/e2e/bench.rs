@@ -21,7 +21,7 @@ fn machine(available_bytes: u64) -> Machine {
 }
 
 fn bench(machine: &Machine, options: &str) -> (bool, String, String) {
-    machine.pomona(&Vec::from_iter(["bench"].into_iter().chain(options.split(' '))))
+    machine.pomona(&["bench"].into_iter().chain(options.split(' ')).collect::<Vec<_>>())
 }
 
 /// The one line of a run that is refused before it loads anything.
@@ -77,7 +77,7 @@ fn real_engine_is_measured_in_turn_with_another_server() {
 
     let rounds = report["rounds"].as_array().unwrap();
     rounds.iter().for_each(check_round);
-    let turns = Vec::from_iter(rounds.chunks(6).map(|turn| turn[0]["side"].as_str().unwrap()));
+    let turns: Vec<_> = rounds.chunks(6).map(|turn| turn[0]["side"].as_str().unwrap()).collect();
     assert_eq!(turns, ["no_drafts", "drafts", "other", "other", "drafts", "no_drafts"]);
     for summary in report["summary"].as_array().unwrap() {
         let has_ratio = summary["context"] == 128 && summary["side"] != "other" && summary["rounds"] != 0;
@@ -159,9 +159,10 @@ fn each_variant_gets_a_trial_that_changes_no_record() {
     for variant in pending.as_array().unwrap() {
         let trial = trials.iter().find(|trial| trial["variant"] == *variant);
         let verdict = &trial.unwrap_or_else(|| panic!("{variant}: {out}"))["verdict"];
-        match variant == "joined-experts" {
-            true => assert_eq!(verdict["result"], "right"),
-            false => assert!(verdict["speed"].is_number(), "{variant}: {out}"),
+        if variant == "joined-experts" {
+            assert_eq!(verdict["result"], "right")
+        } else {
+            assert!(verdict["speed"].is_number(), "{variant}: {out}")
         }
     }
     assert!(!machine.path("tuning").exists());

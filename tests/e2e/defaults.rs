@@ -42,7 +42,7 @@ fn a_first_machine_without_a_battery_takes_a_hot_laptops_streams() {
     sensors::write_watts(&script, 60);
     let mut laptop = node(&first, "laptop", "laptop", SLOW_ECHO, Some(&script));
     eventually("the laptop has the model", SOON, || is_loaded(&first, "laptop"));
-    let streams = Vec::from_iter((0..6).map(|i| hold_stream(laptop.node, &format!("Task {i}"))));
+    let streams: Vec<_> = (0..6).map(|i| hold_stream(laptop.node, &format!("Task {i}"))).collect();
     eventually("four of six streams have left", SOON, || {
         laptop.json(&["why"])["running_elsewhere"]["first"].as_u64() >= Some(4)
     });

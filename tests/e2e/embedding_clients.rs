@@ -54,7 +54,7 @@ fn clients_get_right_vectors_and_the_recipe_indexes_the_manual() {
 
     let mut variables = Vec::new();
     for line in recipe() {
-        let words = Vec::from_iter(line.split_whitespace());
+        let words: Vec<_> = line.split_whitespace().collect();
         match words.as_slice() {
             ["pomona", "model", "pull", name] => assert!([EMBEDDER, RERANKER].contains(name), "{line}"),
             ["pomona", arguments @ ..] => eventually(&line, SOON, || machine.pomona(arguments).0),

@@ -65,7 +65,7 @@ fn long_list_spreads_over_nodes_in_order_and_survives_the_death_of_one() {
 
     // Of similar lengths, so that every part has the most inputs.
     let text = |index: usize| format!("{index}{}", "z".repeat(20 + index % 3));
-    let input = Vec::from_iter((0..limits::EMBEDDED_TEXTS).map(text));
+    let input: Vec<_> = (0..limits::EMBEDDED_TEXTS).map(text).collect();
     let port = coordinator.coordinator;
     let undisturbed = embed(port, &input);
     assert_eq!(undisturbed.len(), input.len());

@@ -113,9 +113,8 @@ pub(crate) fn pull_random_model(machine: &Machine, name: &str) {
     let mut random = Random::new(1);
     // The embeddings come first, and are also the head: those of other tokens stay zero.
     let not_ascii = 128 * WIDTH..257 * WIDTH;
-    let weight = |index: usize| match not_ascii.contains(&index) {
-        true => 0.0,
-        false => random.between(0, 2001) as f32 / 1000.0 - 1.0,
+    let weight = |index: usize| {
+        if not_ascii.contains(&index) { 0.0 } else { random.between(0, 2001) as f32 / 1000.0 - 1.0 }
     };
     write_model(folder.path(), RANDOM_MODEL, weight);
     pull(machine, name, folder.path());

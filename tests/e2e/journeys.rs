@@ -76,7 +76,7 @@ fn join(at: &Machine, coordinator: &Machine, machine: &mut Machine, create: &str
         assert!(printed.lines().any(|one| one.trim() == line), "no `{line}` in {printed}");
         line
     });
-    machine.start_with(&Vec::from_iter(start.split(' ').skip(1)), ECHO);
+    machine.start_with(&start.split(' ').skip(1).collect::<Vec<_>>(), ECHO);
     start
 }
 
@@ -167,7 +167,7 @@ fn mini_rejoins_after_revocation_and_hands_over_its_last_copy() {
     assert!(revocation.contains("pomona token create"), "{revocation}");
     assert!(enter(&mini, &documented("pomona down")).contains("has stopped"));
     eventually("it has stopped", SOON, || mini.has_ended_well());
-    let (ok, _, errors) = mini.pomona(&Vec::from_iter(line.split(' ').skip(1)));
+    let (ok, _, errors) = mini.pomona(&line.split(' ').skip(1).collect::<Vec<_>>());
     assert!(!ok && errors.contains("token is not open"), "{errors}");
 
     join(&coordinator, &coordinator, &mut mini, &create);

@@ -22,7 +22,7 @@ fn store(machine: &Machine, name: &str, version: usize) {
 
 fn folders(machine: &Machine) -> Vec<String> {
     let entries = fs::read_dir(machine.path("node/models")).unwrap();
-    let mut names = Vec::from_iter(entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()));
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
 }

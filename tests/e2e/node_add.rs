@@ -116,9 +116,10 @@ impl Host {
         let output = self.command(cluster, options).output().unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
         println!("{errors}");
-        match output.status.success() {
-            true => Ok(String::from_utf8(output.stdout).unwrap()),
-            false => Err(errors.lines().last().unwrap_or_default().to_owned()),
+        if output.status.success() {
+            Ok(String::from_utf8(output.stdout).unwrap())
+        } else {
+            Err(errors.lines().last().unwrap_or_default().to_owned())
         }
     }
 
@@ -157,7 +158,7 @@ impl Drop for Host {
 
 fn names_in(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).unwrap();
-    let mut names = Vec::from_iter(entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()));
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
 }

@@ -20,7 +20,7 @@ fn page(name: &str) -> String {
 
 /// Runs a command, and returns both of its streams in the order of their lines.
 fn printed(laptop: &Machine, line: &str) -> String {
-    let words = Vec::from_iter(line.split_whitespace());
+    let words: Vec<_> = line.split_whitespace().collect();
     let mut command = laptop.command(&words[1..]);
     if words[1] == "accept" {
         command.args(QUICK_RUN.split(' '));

@@ -80,7 +80,7 @@ fn a_first_start_that_is_cut_gives_one_rack_node() {
         mini.start_up("echo");
         eventually("it answers", SOON, || answers(&mini));
         let nodes = mini.json(&["nodes"]);
-        let roles = Vec::from_iter(nodes.as_array().unwrap().iter().map(|node| &node["role"]));
+        let roles: Vec<_> = nodes.as_array().unwrap().iter().map(|node| &node["role"]).collect();
         assert_eq!(roles, ["rack"], "{file} {after}");
         assert!(!mini.path("coordinator/rack-role-due").exists());
     }

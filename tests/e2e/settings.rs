@@ -57,7 +57,7 @@ fn the_default_file_is_changed_read_and_mended() {
     let saved = machine.json(&["config", "set", "node.name", "second"]);
     assert_eq!(saved["restart"], true);
     let remedy = saved["notes"][0].as_str().unwrap().split('`').nth(1).unwrap().replace('\'', "");
-    assert!(machine.pomona(&Vec::from_iter(remedy.split(' ').skip(1))).0, "{remedy}");
+    assert!(machine.pomona(&remedy.split(' ').skip(1).collect::<Vec<_>>()).0, "{remedy}");
     assert!(machine.pomona(&["nodes"]).1.contains("second"));
     let (ok, _, errors) = machine.pomona(&["config", "set", "tls.certificate", "/none", "tls.key", "/none"]);
     assert!(!ok && errors.contains("would not start again"), "{errors}");

@@ -119,7 +119,7 @@ fn join_offers_mains_only_to_a_laptop_on_a_terminal() {
         let token = office.json(&["token", "create", "--role", "laptop"])["token"].take();
         format!("join {} --coordinator {}", token.as_str().unwrap(), office.quic())
     };
-    let output = unasked.command(&Vec::from_iter(join().split(' '))).output().unwrap();
+    let output = unasked.command(&join().split(' ').collect::<Vec<_>>()).output().unwrap();
     assert!(output.status.success() && !unasked.path("config.toml").exists(), "{output:?}");
 
     let shown = on_terminal(&asked, &join(), "y\n");

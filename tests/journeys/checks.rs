@@ -44,7 +44,7 @@ pub(crate) fn laptop_stays_cool(world: &World, outputs: &[String]) {
     laptop_answers(world, outputs);
     let (laptop, id) = (world.at("laptop"), node_id(world, "laptop", "laptop"));
     let running_here = || laptop.json("why")["unmarked"]["running_here"].take();
-    let streams = Vec::from_iter((0..AGENT_STREAMS).map(|number| Stream::start(laptop, number)));
+    let streams: Vec<_> = (0..AGENT_STREAMS).map(|number| Stream::start(laptop, number)).collect();
     eventually("the cool laptop runs all agents", SOON, || running_here() == AGENT_STREAMS);
 
     laptop.draw(HOT_WATTS);

@@ -199,7 +199,7 @@ impl Computer {
             ["coordinator", "node"].map(|part| self.path(&format!("home/admin/.pomona/{part}.log")));
         for log in journal.chain(of_daemons).filter(|log| log.exists()) {
             let text = fs::read_to_string(&log).unwrap_or_default();
-            let lines = Vec::from_iter(text.lines());
+            let lines: Vec<_> = text.lines().collect();
             let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
             println!("--- {}: {}\n{tail}", self.name, log.file_name().unwrap().display());
         }

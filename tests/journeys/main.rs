@@ -61,7 +61,7 @@ fn main() -> ExitCode {
 
 fn follow_the_guide() {
     let sections = reader::sections();
-    let headings = Vec::from_iter(sections.iter().map(|section| section.heading.as_str()));
+    let headings: Vec<_> = sections.iter().map(|section| section.heading.as_str()).collect();
     assert_eq!(headings, STEPS.map(|(heading, _)| heading));
 
     let began = Instant::now();

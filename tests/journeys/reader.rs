@@ -21,9 +21,10 @@ impl Reader {
     /// Runs a command: whether it succeeded, and what it printed.
     pub(crate) fn enter(&self, world: &World, shown: &Shown) -> (bool, String) {
         let line = transcript::completed(&shown.line, &self.outputs);
-        let (has_succeeded, printed) = match line.starts_with("pomona key create") {
-            true => colleague::invite(world, &shown.machine, &line),
-            false => world.at(&shown.machine).run(&line),
+        let (has_succeeded, printed) = if line.starts_with("pomona key create") {
+            colleague::invite(world, &shown.machine, &line)
+        } else {
+            world.at(&shown.machine).run(&line)
         };
         println!("{}$ {}\n{printed}", shown.machine, shown.line);
         (has_succeeded, printed)

@@ -103,7 +103,7 @@ fn compare_nodes(expected: &Expected, rows: &[Value]) -> Result<(), String> {
 }
 
 fn compare_keys(expected: &Expected, rows: &[Value]) -> Result<(), String> {
-    let listed = BTreeMap::from_iter(rows.iter().map(|row| (name_of(row), &row["terms"]["limits"])));
+    let listed: BTreeMap<_, _> = rows.iter().map(|row| (name_of(row), &row["terms"]["limits"])).collect();
     let mut is_equal = listed.len() == expected.keys.len();
     for (&number, key) in &expected.keys {
         let (limit, value) = key.limit;

@@ -56,10 +56,7 @@ fn wait(world: &World, machine: usize, check: &'static str, holds: impl Fn(&[Str
     }
     wait_for(check, || {
         let warnings = warnings(&world.query(machine, "doctor")?);
-        match holds(&warnings) {
-            true => Ok(()),
-            false => Err(format!("on {}: {warnings:#?}", machine_name(machine))),
-        }
+        if holds(&warnings) { Ok(()) } else { Err(format!("on {}: {warnings:#?}", machine_name(machine))) }
     })
 }
 

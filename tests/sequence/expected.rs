@@ -136,7 +136,7 @@ impl Expected {
 
     pub(crate) fn wanted_models(&self) -> Vec<usize> {
         let models = 0..MODELS.len();
-        Vec::from_iter(models.filter(|&model| self.models[model].status == Status::Wanted))
+        models.filter(|&model| self.models[model].status == Status::Wanted).collect::<Vec<_>>()
     }
 
     pub(crate) fn must_answer(&self, model: usize) -> bool {
@@ -242,7 +242,7 @@ impl Expected {
     }
 
     fn submit(&mut self, step: &Step) {
-        let keys = Vec::from_iter(self.keys.keys().copied());
+        let keys: Vec<_> = self.keys.keys().copied().collect();
         let job = Job {
             model: step.subject,
             machine: step.at,
@@ -301,7 +301,7 @@ mod tests {
                 (Kind::PullChanged, 0),
                 (Kind::Restore, 0),
             ]);
-            assert_eq!(Vec::from_iter(expected.jobs.keys().copied()), jobs);
+            assert_eq!(expected.jobs.keys().copied().collect::<Vec<_>>(), jobs);
             assert_eq!(expected.keys[&0].secret, secret);
             assert_eq!(expected.models[0].version, 2);
         }
@@ -311,6 +311,6 @@ mod tests {
     fn a_revocation_ends_only_the_jobs_of_its_key() {
         let expected =
             after(&[(Kind::CreateKey, 0), (Kind::SubmitWithKey, 0), (Kind::Submit, 0), (Kind::RevokeKey, 0)]);
-        assert_eq!(Vec::from_iter(expected.jobs.keys().copied()), [1]);
+        assert_eq!(expected.jobs.keys().copied().collect::<Vec<_>>(), [1]);
     }
 }

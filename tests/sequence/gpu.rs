@@ -28,9 +28,12 @@ pub(crate) fn fails_once(world: &mut World, expected: &Expected, step: &Step) ->
         || endpoint.client(NO_KEY).call("POST", CHAT, &chats::body(model, &"x".repeat(PROMPT_TOKENS), 1));
     let contexts = || {
         let (_, listed) = endpoint.client(NO_KEY).call("GET", "/v1/models", &Value::Null);
-        Vec::from_iter(
-            listed["data"].as_array().into_iter().flatten().map(|model| model["context_window"].clone()),
-        )
+        listed["data"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|model| model["context_window"].clone())
+            .collect::<Vec<_>>()
     };
     let (before, logged) = (contexts(), world.machines[machine].log().len());
 

@@ -103,7 +103,8 @@ fn check_results(engine: Engine, job: &Job, batch: &Value, answers: &[Value], er
     let mut cancelled = 0;
     for line in 0..LINES {
         let id = custom_id(line);
-        let results = Vec::from_iter(answers.iter().chain(errors).filter(|result| result["custom_id"] == id));
+        let results: Vec<_> =
+            answers.iter().chain(errors).filter(|result| result["custom_id"] == id).collect();
         let [result] = results[..] else {
             let detail = format!("{id} has {} results in {batch}", results.len());
             return fail("each line has one result", detail);
@@ -135,7 +136,7 @@ mod tests {
     use crate::step::Kind;
 
     fn answer(line: usize, tokens: usize) -> Value {
-        let text = String::from_iter((0..tokens).map(|token| char::from(72 + (7 * token % 50) as u8)));
+        let text: String = (0..tokens).map(|token| char::from(72 + (7 * token % 50) as u8)).collect();
         let body = json!({ "choices": [{ "message": { "content": text } }] });
         json!({ "custom_id": custom_id(line), "response": { "body": body } })
     }
@@ -152,7 +153,7 @@ mod tests {
         let counts = json!({ "total": LINES, "completed": LINES - 1, "failed": 1 });
         let mut batch = json!({ "status": "completed", "request_counts": counts });
         let lines = (0..LINES).filter(|&line| line != FAULTY_LINE);
-        let mut answers = Vec::from_iter(lines.map(|line| answer(line, max_tokens(line))));
+        let mut answers: Vec<_> = lines.map(|line| answer(line, max_tokens(line))).collect();
         change(&mut batch, &mut answers);
         let checked =
             check_results(Engine::Echo, &expected.jobs[&0], &batch, &answers, &[error(FAULTY_LINE)]);

@@ -40,7 +40,7 @@ fn operators_commands_lose_nothing() {
     let seeds = match number("POMONA_TEST_SEEDS") {
         Some(count) => {
             let first = number("POMONA_TEST_FIRST_SEED").unwrap_or(0);
-            Vec::from_iter(first..first + count)
+            (first..first + count).collect::<Vec<_>>()
         }
         None => plan::ci_seeds(),
     };

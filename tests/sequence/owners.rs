@@ -88,9 +88,10 @@ fn spares_owner_and_is_ready_truly(world: &World, endpoint: Endpoint, owner: usi
             agent().get(url).header(STRANGER.0, STRANGER.1).call().map_err(|error| error.to_string())?;
         let models = MODELS.into_iter().chain(PRIVATE).chain([vision::MODEL]);
         makers.extend(models.filter_map(|model| answering_node(endpoint, model, STRANGER).ok()));
-        match ready.status() == 200 && makers.is_empty() {
-            true => Err(format!("{endpoint} is ready, and answers no model")),
-            false => Ok(()),
+        if ready.status() == 200 && makers.is_empty() {
+            Err(format!("{endpoint} is ready, and answers no model"))
+        } else {
+            Ok(())
         }
     });
 

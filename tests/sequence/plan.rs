@@ -100,7 +100,7 @@ fn commands(seed: u64) -> Vec<Step> {
 /// Chooses each seed for the most main kinds that the earlier ones lack, so a change of the plans loses none.
 /// The last one adds real engines.
 pub(crate) fn ci_seeds() -> Vec<u64> {
-    let mut candidates = Vec::from_iter((0..CI_CANDIDATES).map(|seed| (seed, kinds_of(seed))));
+    let mut candidates: Vec<_> = (0..CI_CANDIDATES).map(|seed| (seed, kinds_of(seed))).collect();
     let mut missing = BTreeSet::from(MAIN_KINDS);
     let mut seeds = Vec::new();
     for _ in 0..CI_SEED_COUNT {
@@ -223,7 +223,7 @@ fn places(expected: &Expected, kind: Kind) -> Vec<usize> {
 fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
     let wanted = expected.wanted_models();
     match kind {
-        Kind::PullNew => Vec::from_iter((0..MODELS.len()).filter(|model| !wanted.contains(model))),
+        Kind::PullNew => (0..MODELS.len()).filter(|model| !wanted.contains(model)).collect::<Vec<_>>(),
         Kind::PullChanged
         | Kind::PullUnchanged
         | Kind::PullBroken
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn every_kind_occurs_in_200_seeds() {
-        let plans = Vec::from_iter((0..200).map(kinds_of));
+        let plans: Vec<_> = (0..200).map(kinds_of).collect();
         for (kind, _) in KINDS {
             let count = plans.iter().filter(|kinds| kinds.contains(&kind)).count();
             assert!(count >= 5, "{kind:?} is in {count} plans");
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn the_seeds_of_ci_cover_the_main_kinds() {
-        let covered = BTreeSet::from_iter(ci_seeds().into_iter().flat_map(kinds_of));
+        let covered: BTreeSet<_> = ci_seeds().into_iter().flat_map(kinds_of).collect();
         for kind in MAIN_KINDS.into_iter().chain(FAULTS) {
             assert!(covered.contains(&kind), "{kind:?}");
         }

@@ -30,9 +30,10 @@ pub(crate) fn appears(world: &mut World, expected: &Expected, step: &Step) -> Ou
     copy.start_coordinator();
     for &other in coordinators.iter().filter(|&&other| other != original) {
         wait_for("a copy's notice is passed over", || {
-            match world.machines[other].log().contains("a recovered copy") {
-                true => Ok(()),
-                false => Err(format!("{} has not logged it", machine_name(other))),
+            if world.machines[other].log().contains("a recovered copy") {
+                Ok(())
+            } else {
+                Err(format!("{} has not logged it", machine_name(other)))
             }
         })?;
     }

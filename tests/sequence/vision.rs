@@ -78,7 +78,7 @@ impl Vision {
 /// Two turns that differ only in their pixels, and a next turn. They are long enough for the disk cache and for moves.
 fn chats() -> [Value; 3] {
     let said = |role: &str, text: &str| json!({ "role": role, "content": text });
-    let system = String::from_iter((100..170).map(|row| format!("Fig {row} is ripe. ")));
+    let system: String = (100..170).map(|row| format!("Fig {row} is ripe. ")).collect();
     let [first, other] = pictures().map(|picture| vec![said("system", &system), question(&picture)]);
     let next = [first.clone(), vec![said("assistant", "Red"), said("user", "Why?")]].concat();
     [first, other, next].map(|messages| images::chat(MODEL, &messages))

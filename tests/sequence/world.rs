@@ -285,7 +285,7 @@ impl World {
     }
 
     fn execute(&self, machine: usize, line: &str) -> Outcome<Ended> {
-        let arguments = Vec::from_iter(line.split(' '));
+        let arguments: Vec<_> = line.split(' ').collect();
         let mut child = self.machines[machine]
             .command(&arguments)
             .current_dir(self.folder.path())

@@ -154,9 +154,10 @@ fn parsed((status, bytes): (u16, Vec<u8>)) -> (u16, Value) {
 }
 
 fn path_of(id: &str) -> String {
-    match id.starts_with("msgbatch_") {
-        true => format!("/v1/messages/batches/{id}"),
-        false => format!("/v1/batches/{id}"),
+    if id.starts_with("msgbatch_") {
+        format!("/v1/messages/batches/{id}")
+    } else {
+        format!("/v1/batches/{id}")
     }
 }
 

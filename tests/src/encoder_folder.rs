@@ -19,10 +19,7 @@ const VOCAB: usize = SPECIAL_TOKENS.len() + LETTERS.len();
 /// Writes a reranker with a sigmoid, or else an embedding model with normalised means, for `pomona model pull`.
 pub fn write(folder: &Path, task: ModelTask) {
     let is_reranker = task == ModelTask::Rerank;
-    let architecture = match is_reranker {
-        true => "BertForSequenceClassification",
-        false => "BertModel",
-    };
+    let architecture = if is_reranker { "BertForSequenceClassification" } else { "BertModel" };
     let config = json!({
         "model_type": "bert", "architectures": [architecture], "id2label": { "0": "LABEL_0" },
         "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": 1, "num_attention_heads": 2,
@@ -45,7 +42,7 @@ pub fn write(folder: &Path, task: ModelTask) {
 fn tokenizer() -> Value {
     let special = SPECIAL_TOKENS.map(str::to_owned).into_iter();
     let tokens = special.chain(LETTERS.chars().map(String::from));
-    let vocab = Map::from_iter(tokens.zip(0_u32..).map(|(token, id)| (token, id.into())));
+    let vocab: Map<_, _> = tokens.zip(0_u32..).map(|(token, id)| (token, id.into())).collect();
     json!({
         "version": "1.0", "added_tokens": [], "normalizer": { "type": "Lowercase" },
         "pre_tokenizer": { "type": "WhitespaceSplit" },

@@ -2,7 +2,7 @@
 
 /// The lines that a colleague pastes.
 pub fn block(shown: &str) -> String {
-    let lines = Vec::from_iter(shown.lines().map(str::trim_end));
+    let lines: Vec<_> = shown.lines().map(str::trim_end).collect();
     let first = lines.iter().position(|line| line.starts_with("sh <<"));
     let last = lines.iter().position(|line| *line == "INVITATION");
     let (first, last) = first.zip(last).unwrap_or_else(|| panic!("no invitation in:\n{shown}"));

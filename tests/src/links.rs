@@ -60,10 +60,7 @@ fn follow(page: &Path, link: &str) -> Result<PathBuf, &'static str> {
         return Ok(target);
     }
     let text = fs::read_to_string(&target).map_err(|_| "not a page")?;
-    match anchors(&text).contains(anchor) {
-        true => Ok(target),
-        false => Err("no such heading"),
-    }
+    if anchors(&text).contains(anchor) { Ok(target) } else { Err("no such heading") }
 }
 
 fn without_blocks(page: &str) -> String {

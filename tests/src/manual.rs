@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub fn pages(root: &Path) -> Vec<PathBuf> {
     let entries = |folder: &Path| {
         let entries = fs::read_dir(folder).expect("a folder");
-        Vec::from_iter(entries.map(|entry| entry.expect("an entry").path()))
+        entries.map(|entry| entry.expect("an entry").path()).collect::<Vec<_>>()
     };
     let mut files = entries(root);
     let mut folders = vec![root.join("docs")];

@@ -55,7 +55,7 @@ pub fn is_unbroken(answer: &str) -> bool {
 
 fn tokenizer() -> Value {
     let tokens = (' '..='~').map(String::from).chain([END.to_owned()]);
-    let vocab = Map::from_iter(tokens.zip(0_u32..).map(|(token, id)| (token, Value::from(id))));
+    let vocab: Map<_, _> = tokens.zip(0_u32..).map(|(token, id)| (token, Value::from(id))).collect();
     let end = json!({
         "id": VOCAB - 1, "content": END, "special": true,
         "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,

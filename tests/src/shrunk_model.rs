@@ -30,9 +30,8 @@ pub(crate) fn write(real: &Path, folder: &Path) {
 
     let mut random = Random::new(1);
     let shapes = llama_shapes(VOCAB, WIDTH, HEADS * HEAD_WIDTH, LAYERS);
-    let weights = safetensors(shapes, |name, _| match name.ends_with("norm") {
-        true => 1.0,
-        false => random.between(0, 2001) as f32 / 5000.0 - 0.2,
+    let weights = safetensors(shapes, |name, _| {
+        if name.ends_with("norm") { 1.0 } else { random.between(0, 2001) as f32 / 5000.0 - 0.2 }
     });
     fs::write(folder.join("model.safetensors"), weights).unwrap();
 }

@@ -14,7 +14,7 @@ pub(crate) fn prepare(name: &str, sources: &[PathBuf], make: impl FnOnce(&Path))
     lock.lock().expect("a lock");
 
     let modified = |file| fs::metadata(file).and_then(|found| found.modified()).expect("a built program");
-    let stamp = format!("{:?}", Vec::from_iter(sources.iter().map(|file| (file, modified(file)))));
+    let stamp = format!("{:?}", sources.iter().map(|file| (file, modified(file))).collect::<Vec<_>>());
     let (folder, stamp_file) = (templates.join(name), templates.join(format!("{name}.stamp")));
     if !fs::read_to_string(&stamp_file).is_ok_and(|stored| stored == stamp) {
         let _ = fs::remove_file(&stamp_file);

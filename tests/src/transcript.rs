@@ -59,7 +59,7 @@ pub fn matches(shown: &str, printed: &str) -> bool {
 }
 
 fn normalised(text: &str) -> Vec<String> {
-    let lines = text.lines().map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
+    let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
     lines.filter(|line| !line.is_empty()).collect()
 }
 

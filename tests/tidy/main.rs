@@ -251,7 +251,7 @@ fn each_crate_has_one_integration_program_with_all_its_files() {
     let packages = metadata()["packages"].as_array().unwrap();
     for package in packages.iter().filter(|package| package["source"].is_null()) {
         let folder = Path::new(package["manifest_path"].as_str().unwrap()).with_file_name("tests");
-        let files = Vec::from_iter(sources().into_iter().filter(|path| path.parent() == Some(&folder)));
+        let files: Vec<_> = sources().into_iter().filter(|path| path.parent() == Some(&folder)).collect();
         let main = fs::read_to_string(folder.join("main.rs")).unwrap_or_default();
         let manifest = fs::read_to_string(folder.with_file_name("Cargo.toml")).unwrap();
 

@@ -55,7 +55,7 @@ fn planted_bad_links_are_found() {
 pub(crate) fn printed_text(source: &str) -> String {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//"));
-    Vec::from_iter(lines).join("\n").replace("\\\n", "")
+    lines.collect::<Vec<_>>().join("\n").replace("\\\n", "")
 }
 
 /// The quotes of a page, in bold code, that no source has. `…` stands for a part that varies.
@@ -74,7 +74,7 @@ fn troubleshooting_quotes_only_errors_that_exist() {
     let is_product = |file: &&PathBuf| !is_test(file) && !file.ends_with("tests.rs");
     let files = tracked(&["*.rs", "*.sh", "*.js", ":!xtask", ":!fuzz"]);
     let files = files.iter().filter(is_product);
-    let sources = Vec::from_iter(files.map(|file| printed_text(&fs::read_to_string(file).unwrap())));
+    let sources: Vec<_> = files.map(|file| printed_text(&fs::read_to_string(file).unwrap())).collect();
     let page = fs::read_to_string(root().join("docs/start/troubleshooting.md")).unwrap();
     assert!(stale_quotes(&page, &[]).len() > 40, "quotes are in bold code");
     assert_eq!(stale_quotes(&page, &sources), [""; 0]);
@@ -90,12 +90,12 @@ fn reworded_error_is_found() {
 
 #[test]
 fn every_automatic_action_names_a_test_that_exists() {
-    let sources = String::from_iter(tracked(&["*.rs"]).iter().map(|file| fs::read_to_string(file).unwrap()));
+    let sources: String = tracked(&["*.rs"]).iter().map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = fs::read_to_string(root().join("docs/development/invariants.md")).unwrap();
     let (_, section) = page.split_once("\n## Automatic actions\n").unwrap();
 
     let actions = section.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| **")).skip(1);
-    let mut tests = Vec::from_iter(actions.map(|row| row.rsplit('`').nth(1).unwrap_or(row)));
+    let mut tests: Vec<_> = actions.map(|row| row.rsplit('`').nth(1).unwrap_or(row)).collect();
     assert!(tests.len() > 40, "{tests:?}");
 
     tests.retain(|test| !sources.contains(&format!("fn {test}(")));

@@ -13,7 +13,7 @@ fn no_profile_is_stripped() {
     let lacks_debug_information =
         |table: &&str| table.starts_with("profile.release]") || table.contains("\ndebug = false");
 
-    let at_risk = Vec::from_iter(profiles.filter(lacks_debug_information));
+    let at_risk: Vec<_> = profiles.filter(lacks_debug_information).collect();
 
     assert!(at_risk.len() >= 2, "the release's and the tests' profiles are missing: {at_risk:?}");
     for table in at_risk {

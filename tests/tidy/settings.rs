@@ -10,7 +10,7 @@ const REMEDY: &str = "run `POMONA_TEST_WRITE_MANUAL=1 cargo test -p pomona-tests
 
 fn as_code(items: &[impl AsRef<str>]) -> String {
     let quoted = items.iter().map(|item| format!("`{}`", item.as_ref()));
-    Vec::from_iter(quoted).join(", ")
+    quoted.collect::<Vec<_>>().join(", ")
 }
 
 fn row(setting: &SettingDescription) -> String {
@@ -24,12 +24,12 @@ fn settings_table_matches_the_code() {
     let page = fs::read_to_string(&path).unwrap();
     let (before, rest) = page.split_once(HEAD).unwrap();
     let (written, after) = rest.split_once("\n\n").unwrap();
-    let rows = Vec::from_iter(setting_descriptions().iter().map(row));
+    let rows: Vec<_> = setting_descriptions().iter().map(row).collect();
 
     if std::env::var("POMONA_TEST_WRITE_MANUAL").is_ok_and(|value| value == "1") {
         let table = rows.join("\n");
         fs::write(&path, format!("{before}{HEAD}{table}\n\n{after}")).unwrap();
     } else {
-        assert_eq!(Vec::from_iter(written.lines()), rows, "{REMEDY}");
+        assert_eq!(written.lines().collect::<Vec<_>>(), rows, "{REMEDY}");
     }
 }

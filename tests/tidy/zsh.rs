@@ -33,7 +33,7 @@ fn inline_commands(text: &str) -> Vec<String> {
 fn without_fields(command: &str) -> String {
     let command = command.replace("${", "{");
     let parts = command.split('{').map(|part| part.split_once('}').map_or(part, |(_, after)| after));
-    Vec::from_iter(parts).join("VALUE")
+    parts.collect::<Vec<_>>().join("VALUE")
 }
 
 /// The words that a shell makes of each command, one line for each. They go to `printf`, so no command runs.

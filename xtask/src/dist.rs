@@ -79,9 +79,10 @@ fn pack_build(build: Build, programs: &Path, out: &Path, url: Option<&str>) -> a
     let tree = staging.join("pomona");
     stage(build, programs, &tree)?;
 
-    let name = match build.is_for_mac() {
-        true => "pomona-macos-aarch64.tar.gz".to_owned(),
-        false => format!("pomona-linux-{ARCH}.tar.gz"),
+    let name = if build.is_for_mac() {
+        "pomona-macos-aarch64.tar.gz".to_owned()
+    } else {
+        format!("pomona-linux-{ARCH}.tar.gz")
     };
     let mut tar = Command::new("tar");
     tar.env("COPYFILE_DISABLE", "1").arg("-czf").arg(out.join(&name));

@@ -18,7 +18,8 @@ const MAX_SHEBANG_BYTES: u64 = 256;
 pub(crate) fn verify(report: &mut Report) -> anyhow::Result<()> {
     let files = files()?;
     let scripts = scripts::select(&files, include_str!("lint/exempt.txt"))?;
-    let written_in = |language| Vec::from_iter(scripts.iter().filter(|script| script.language == language));
+    let written_in =
+        |language| scripts.iter().filter(|script| script.language == language).collect::<Vec<_>>();
     report.step("JavaScript", || javascript(&written_in(Language::JavaScript)))?;
     report.step("Python", || python(&written_in(Language::Python)))?;
     let name = "shell scripts and workflows";

@@ -161,10 +161,8 @@ fn metal(built: &Built, report: &mut Report) -> anyhow::Result<()> {
 
 /// The engine's tests, with the decisions that the engine takes on a Mac.
 fn metals_paths(built: &Built, with_long: bool, report: &mut Report) -> anyhow::Result<()> {
-    let skipped = match with_long {
-        true => Vec::new(),
-        false => vec![selection::LONG_ON_METALS_PATHS, selection::FAMILIES],
-    };
+    let skipped =
+        if with_long { Vec::new() } else { vec![selection::LONG_ON_METALS_PATHS, selection::FAMILIES] };
     for group in &skipped {
         report.skip(group.name, "long; `cargo xtask test metal` runs it");
     }

@@ -42,7 +42,7 @@ fn assert_nothing_is_left(demo: &Process, home: &Path) {
     let listed = String::from_utf8_lossy(&listed.unwrap().stdout).into_owned();
     let group = format!("{} ", demo.id());
     let of_group = listed.lines().filter_map(|line| line.trim_start().strip_prefix(&group));
-    let running = Vec::from_iter(of_group.filter(|rest| !rest.trim_start().starts_with('Z')));
+    let running: Vec<_> = of_group.filter(|rest| !rest.trim_start().starts_with('Z')).collect();
     assert!(running.is_empty(), "{running:?}");
 }
 
@@ -67,7 +67,7 @@ fn the_story_is_told_the_team_keeps_running_and_ctrl_c_leaves_nothing() {
         assert!(told.contains(part), "no `{part}` in:\n{told}");
     }
 
-    let commands = Vec::from_iter(told.lines().filter(|line| line.starts_with("  /")));
+    let commands: Vec<_> = told.lines().filter(|line| line.starts_with("  /")).collect();
     assert_eq!(commands.len(), 4, "{told}");
     for command in commands {
         let ended = Command::new("sh").args(["-c", command]).output().unwrap();

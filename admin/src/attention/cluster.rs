@@ -176,12 +176,10 @@ pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
 
 /// The voters that the answering coordinator does not reach.
 pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
-    let voters = Vec::from_iter(coordinators.iter().filter(|one| one.votes));
+    let voters: Vec<_> = coordinators.iter().filter(|one| one.votes).collect();
     let writing = voters.iter().filter(|one| one.takes_part()).count();
-    let (severity, effect) = match 2 * writing > voters.len() {
-        true => (Warn, ""),
-        false => (Bad, ", so there is no quorum"),
-    };
+    let (severity, effect) =
+        if 2 * writing > voters.len() { (Warn, "") } else { (Bad, ", so there is no quorum") };
     let item = |CoordinatorStatus { number, name, .. }: &CoordinatorStatus| {
         Item::new(
             severity,
@@ -203,7 +201,7 @@ pub fn not_ready(status: &Status) -> Vec<Item> {
         let problem = format!("{} ({}) cannot answer: {}", model.model, model.expected, model.cause);
         Item::new(if is_on_its_way { Warn } else { Bad }, problem, &model.advice)
     };
-    let mut items = Vec::from_iter(status.unavailable.iter().map(item));
+    let mut items: Vec<_> = status.unavailable.iter().map(item).collect();
     if items.is_empty() && !status.not_ready.is_empty() {
         // A connected node may still load a model on demand.
         let has_node = status.nodes.iter().any(|node| node.connected);

@@ -256,7 +256,7 @@ fn a_removed_coordinator_is_not_advised_to_start_the_others() {
     status.coordinators.push(CoordinatorStatus { number: 2, votes: true, ..CoordinatorStatus::default() });
 
     let items = cluster::coordinators(&status);
-    assert_eq!(Vec::from_iter(items.iter().map(|item| &*item.remedy)), [cluster::CONFIRM_REMOVAL]);
+    assert_eq!(items.iter().map(|item| &*item.remedy).collect::<Vec<_>>(), [cluster::CONFIRM_REMOVAL]);
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn every_tripped_gate_with_an_alert_needs_attention_once() {
                 Facts { status: &status, tickets, certificate_expires_s: None, denial: None, now_s: NOW_S };
             let items =
                 Attention::of(facts).items.into_iter().filter(|item| item.problem.contains("the reading"));
-            Vec::from_iter(items.map(|item| item.severity))
+            items.map(|item| item.severity).collect::<Vec<_>>()
         };
 
         let expected = Vec::from_iter((gate != Gate::Comfort).then_some(Warn));

@@ -70,7 +70,7 @@ fn agents_get_the_settings_of_launch_and_their_commands_keep_the_usual_roots() {
         if tool == Tool::Codex {
             launch.arguments.extend(profile_arguments(&[]));
         }
-        let arguments = Vec::from_iter(launch.arguments.iter().map(|argument| format!("<{argument}>\n")));
+        let arguments: Vec<_> = launch.arguments.iter().map(|argument| format!("<{argument}>\n")).collect();
         assert!(got.starts_with(&format!("{}<a b>\n", arguments.concat())), "{got}");
         let mut variables = launch.variables;
         variables.insert(launch.key_variable, "sk-secret".into());
@@ -118,7 +118,7 @@ fn codex_gets_a_profile_only_for_a_session_on_the_terminal_without_the_users_own
         ("--profile=work", false),
         ("resume -p work", false),
     ] {
-        let words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
+        let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
         assert_eq!(!profile_arguments(&words).is_empty(), has_profile, "{line}");
         let got = shell(&home, &format!("~/pomona-team/run codex {line}"));
         assert_eq!(got.contains("<--profile>\n<pomona-launch>"), has_profile, "{line}");

@@ -88,7 +88,7 @@ pub fn with_users_settings(target: &Target, mut users: Value, folder: &str) -> V
     let denied = merged["permissions"]["deny"].as_array().cloned().unwrap_or_default();
     merge(&mut merged, users);
     if let Some(Value::Array(rules)) = merged.pointer_mut("/permissions/deny") {
-        let missing = Vec::from_iter(denied.into_iter().filter(|rule| !rules.contains(rule)));
+        let missing: Vec<_> = denied.into_iter().filter(|rule| !rules.contains(rule)).collect();
         rules.extend(missing);
     }
     merged
@@ -98,7 +98,7 @@ pub fn with_users_settings(target: &Target, mut users: Value, folder: &str) -> V
 pub(super) fn second_settings_lines(target: &Target) -> Vec<String> {
     let settings = settings(target);
     let variables = settings["env"].as_object().into_iter().flatten();
-    let variables = Vec::from_iter(variables.map(|(name, value)| format!("{name}={value}")));
+    let variables: Vec<_> = variables.map(|(name, value)| format!("{name}={value}")).collect();
     vec![
         format!("case \" $* \" in *\" {SETTINGS_FLAG}\"*)"),
         format!("  {}", variables.join(" ")),

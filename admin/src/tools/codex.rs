@@ -26,7 +26,7 @@ pub const MANAGED_FILES: [&str; 2] = ["/etc/codex/managed_config.toml", "/etc/co
 pub(super) fn arguments(target: &Target) -> Vec<String> {
     let mut provider = provider(target, "");
     provider.push(("env_key", json!(API_KEY_VARIABLE).to_string()));
-    let provider = Vec::from_iter(provider.iter().map(|(key, value)| format!("{key}={value}")));
+    let provider: Vec<_> = provider.iter().map(|(key, value)| format!("{key}={value}")).collect();
 
     let settings = settings(target, LAUNCH_PROVIDER).into_iter().map(|(key, value)| format!("{key}={value}"));
     let settings = settings.chain([
@@ -85,7 +85,7 @@ pub(super) fn recipe(target: &Target) -> Recipe {
     let (prefix, model) = (proxy_prefix(target), shell_word(&target.model));
     Recipe {
         file: RECIPE_FILE,
-        content: Vec::from_iter(lines).join("\n"),
+        content: lines.collect::<Vec<_>>().join("\n"),
         command: format!("{prefix} codex --profile {RECIPE_NAME} -c model_provider={RECIPE_NAME} -m {model}"),
     }
 }

@@ -79,7 +79,7 @@ fn without_substitutions(template: &str) -> String {
 fn merged(target: &Target, api_key: &str, mut own: Map<String, Value>) -> Value {
     let model = format!("{PROVIDER}/{}", target.model);
     let with_model =
-        |names: &[&str]| Value::from_iter(names.iter().map(|name| (*name, json!({ "model": model }))));
+        |names: &[&str]| names.iter().map(|name| (*name, json!({ "model": model }))).collect::<Value>();
     let ours = json!({
         "provider": { PROVIDER: provider(target, api_key) },
         "enabled_providers": [PROVIDER],

@@ -35,7 +35,7 @@ fn indented(value: &Value, indent: &str) -> String {
     let field = |(key, value): (&String, &Value)| {
         format!("{}: {}", Value::from(key.as_str()), indented(value, &inner))
     };
-    let fields = Vec::from_iter(fields.iter().map(field));
+    let fields: Vec<_> = fields.iter().map(field).collect();
     match format!("{{ {} }}", fields.join(", ")) {
         line if line.len() <= LINE_CHARS && !line.contains('\n') => line,
         _ => format!("{{\n{inner}{}\n{indent}}}", fields.join(&format!(",\n{inner}"))),

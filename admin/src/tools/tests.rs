@@ -186,7 +186,7 @@ fn the_last_settings_before_the_prompt_are_taken_from_claudes_arguments() {
         ("-p -- --settings a", None, "-p -- --settings a"),
         ("--setting-sources user --settings", None, "--setting-sources user --settings"),
     ] {
-        let mut words = Vec::from_iter(line.split(' ').map(str::to_owned));
+        let mut words: Vec<_> = line.split(' ').map(str::to_owned).collect();
         assert_eq!((claude::take_settings(&mut words).as_deref(), words.join(" ").as_str()), (value, rest));
     }
 }

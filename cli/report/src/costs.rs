@@ -116,8 +116,8 @@ impl<'a> Bill<'a> {
 
     /// Names the parts that are not known.
     fn omissions(&self) -> String {
-        let unknown =
-            Vec::from_iter(self.parts.iter().filter(|(_, cost)| cost.is_none()).map(|(name, _)| *name));
+        let unknown: Vec<_> =
+            self.parts.iter().filter(|(_, cost)| cost.is_none()).map(|(name, _)| *name).collect();
         if unknown.is_empty() { String::new() } else { format!(" without {}", unknown.join(" and ")) }
     }
 

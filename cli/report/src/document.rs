@@ -174,12 +174,12 @@ impl Document {
             .into_iter()
             .partition(|table| table.name.eq_ignore_ascii_case(name));
         if kept.is_empty() {
-            let names = Vec::from_iter(dropped.iter().map(|table| table.name)).join(", ");
+            let names = dropped.iter().map(|table| table.name).collect::<Vec<_>>().join(", ");
             return Err(format!("no table is called `{name}`: there are {names}"));
         }
         let incomplete = dropped.iter().filter(|table| table.name == INCOMPLETE);
         let cells = incomplete.flat_map(|table| table.rows.iter().flatten());
-        let reasons = Vec::from_iter(cells.map(|(_, cell)| cell.as_str().to_owned()));
+        let reasons: Vec<_> = cells.map(|(_, cell)| cell.as_str().to_owned()).collect();
         self.notes.extend(reasons.iter().map(|why| format!("Records may be missing: {why}.")));
         self.tables = kept;
         self.charts.clear();
@@ -207,8 +207,9 @@ impl Document {
 
     pub fn json(&self) -> Value {
         let mut json = json!({ "title": self.title, "summary": self.summary, "notes": self.notes });
-        let object =
-            |row: &Row| Map::from_iter(row.iter().map(|(column, cell)| ((*column).to_owned(), cell.json())));
+        let object = |row: &Row| {
+            row.iter().map(|(column, cell)| ((*column).to_owned(), cell.json())).collect::<Map<_, _>>()
+        };
         for table in &self.tables {
             json[table.name] = table.rows.iter().map(object).collect();
         }

@@ -53,7 +53,7 @@ pub fn document(ticket: GateEvidence) -> Document {
     let knobs = ticket.setup.iter().flat_map(|setup| &setup.knobs).flat_map(|knobs| knobs.values());
     let tables = vec![
         Table::new("ticket", [overview]),
-        machines(&Vec::from_iter(ticket.setup.iter().map(|setup| setup.machine.clone()))),
+        machines(&ticket.setup.iter().map(|setup| setup.machine.clone()).collect::<Vec<_>>()),
         Table::new("samples", samples),
         Table::new("knobs", knobs.map(|(knob, value)| vec![("knob", text(knob)), ("value", count(value))])),
     ];
@@ -161,6 +161,6 @@ mod tests {
     fn only_readings_above_the_limit_are_alarming() {
         let ticket = document(evidence(Gate::Residency, "%", 82.0, [80.0, 90.5]));
         let bars = ticket.charts[0].bars.iter().map(|bar| (bar.value, bar.is_alarming));
-        assert_eq!(Vec::from_iter(bars), [(80.0, false), (90.5, true), (82.0, false)]);
+        assert_eq!(bars.collect::<Vec<_>>(), [(80.0, false), (90.5, true), (82.0, false)]);
     }
 }

@@ -118,7 +118,7 @@ pub(crate) fn missing_inputs(summary: &Summary, prices: &PriceList) -> Option<St
         (overflows && basis.mini_joules_per_token.is_nan(), "power readings of a rack or rented machine"),
     ];
     let missing = inputs.into_iter().filter_map(|(is_missing, input)| is_missing.then_some(input));
-    let missing = Vec::from_iter(missing).join("; ");
+    let missing = missing.collect::<Vec<_>>().join("; ");
     (!missing.is_empty())
         .then(|| format!("To compare renting, buying and waiting, this report lacks: {missing}."))
 }

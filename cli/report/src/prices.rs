@@ -82,10 +82,7 @@ impl PriceList {
 fn decode(bytes: &[u8]) -> String {
     let (text, used, _) = encoding::detect(bytes).unwrap_or(encoding_rs::UTF_8).decode(bytes);
     // Mac Roman's euro sign, in a list without the letters that would reveal that encoding.
-    match used == encoding_rs::WINDOWS_1252 {
-        true => text.replace('Û', "€"),
-        false => text.into_owned(),
-    }
+    if used == encoding_rs::WINDOWS_1252 { text.replace('Û', "€") } else { text.into_owned() }
 }
 
 fn only_currency(entries: &[Entry]) -> Result<String, String> {

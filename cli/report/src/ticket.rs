@@ -116,7 +116,7 @@ fn untried(run: &Run, plan: &Plan) -> Vec<String> {
     if !plan.pools.is_any() {
         notes.push("No laptop took part (see --laptops); knobs that are kept hold for every machine.".into());
     }
-    for [baseline, candidate] in Vec::from_iter(run.measurements()).as_chunks().0 {
+    for [baseline, candidate] in run.measurements().collect::<Vec<_>>().as_chunks().0 {
         let (load, idle) = (candidate.load, plan.names(|id| !candidate.answered_by.contains(id)));
         if !idle.is_empty() {
             notes.push(format!("The figures for {load} say nothing of {idle}, which answered none of it."));

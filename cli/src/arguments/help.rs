@@ -83,7 +83,7 @@ fn try_parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
 /// Recognises `help --all`, because clap's `help` takes no options.
 fn asks_for_all(words: &[OsString]) -> bool {
     let words = words.iter().skip(1).map(|word| word.to_str().unwrap_or_default());
-    let words = Vec::from_iter(words.filter(|word| *word != "--json"));
+    let words: Vec<_> = words.filter(|word| *word != "--json").collect();
     matches!(words.as_slice(), ["help" | "--help" | "-h", "--all"] | ["--all", "--help" | "-h"])
 }
 

@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn invalid_assignment_error_shows_the_expected_form() {
-        let parse = |texts: &str| numbers(&Vec::from_iter(texts.split(' ').map(String::from)), "a=1");
+        let parse = |texts: &str| numbers(&texts.split(' ').map(String::from).collect::<Vec<_>>(), "a=1");
         assert_eq!(parse("a=1 b=2").unwrap(), [("a".into(), 1), ("b".into(), 2)].into());
         for (texts, why) in [("a", "such as a=1"), ("a=-1", "whole number"), ("a=1 a=2", "given twice")] {
             assert!(parse(texts).unwrap_err().to_string().contains(why), "{texts}");

@@ -387,7 +387,7 @@ mod tests {
     #[test]
     fn chat_events_skip_heartbeats_and_end_at_the_mark() {
         let stream = ": ping\n\ndata: 1\n\ndata: 2\n\ndata: [DONE]\n\ndata: 3\n\n";
-        assert_eq!(Vec::from_iter(chat_events(stream.as_bytes()).map(Result::unwrap)), ["1", "2"]);
+        assert_eq!(chat_events(stream.as_bytes()).map(Result::unwrap).collect::<Vec<_>>(), ["1", "2"]);
         assert_eq!(
             chat_lines(stream.as_bytes()).next().unwrap().unwrap(),
             StreamLine::Comment(": ping".into())

@@ -56,11 +56,8 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
     }
     let forgetting = options.forget_removals.then(|| forget_removals(config)).transpose()?;
     let own = prober.has_coordinator.then(|| config.own_coordinator());
-    let seen = match config.mdns {
-        true => lan::found_on_lan(prober.cluster)?,
-        false => Vec::new(),
-    };
-    let named = |addresses: &[SocketAddr]| Vec::from_iter(addresses.iter().copied().map(HostPort::from));
+    let seen = if config.mdns { lan::found_on_lan(prober.cluster)? } else { Vec::new() };
+    let named = |addresses: &[SocketAddr]| addresses.iter().copied().map(HostPort::from).collect::<Vec<_>>();
     // The stored list also has the address of the join.
     let mut of_cluster = named(&prober.stored);
     of_cluster.retain(|address| !before.contains(address));
@@ -88,10 +85,7 @@ pub(crate) fn run(config: &Config, options: &Connect, json: bool) -> anyhow::Res
         tables::say(&outcome.message());
     }
     if let Some(address) = dial_back {
-        let state = match is_connected {
-            true => "is connected",
-            false => "is not connected: `pomona doctor` says why",
-        };
+        let state = if is_connected { "is connected" } else { "is not connected: `pomona doctor` says why" };
         tables::say(&format!(
             "Coordinators dial this machine at UDP port {}, so no address needs to answer. Its node {state}.",
             address.port()
@@ -156,14 +150,14 @@ fn merged(sources: impl IntoIterator<Item = (Source, Vec<HostPort>)>) -> Vec<Row
 
 /// Resolves and dials all addresses at once.
 fn probe(prober: Prober, rows: &mut [Row]) -> anyhow::Result<()> {
-    let names = Vec::from_iter(rows.iter().map(|row| row.address.clone()));
+    let names: Vec<_> = rows.iter().map(|row| row.address.clone()).collect();
     for (row, found) in rows.iter_mut().zip(resolve(&names, LOOKUP_TIMEOUT)) {
         match found {
             Ok(addresses) => row.resolved = addresses,
             Err(error) => row.error = Some(format!("the name is not resolved ({error})")),
         }
     }
-    let mut addresses = Vec::from_iter(rows.iter().flat_map(|row| row.resolved.iter().copied()));
+    let mut addresses: Vec<_> = rows.iter().flat_map(|row| row.resolved.iter().copied()).collect();
     addresses.sort_unstable();
     addresses.dedup();
     let prober = Arc::new(prober);
@@ -192,13 +186,17 @@ fn probe(prober: Prober, rows: &mut [Row]) -> anyhow::Result<()> {
 }
 
 fn cells(row: &Row) -> Vec<String> {
-    let sources = Vec::from_iter(row.sources.iter().map(|source| match source {
-        Source::Given => "given",
-        Source::Configuration => "configuration",
-        Source::ThisMachine => "this machine",
-        Source::Cluster => "cluster",
-        Source::Mdns => "mDNS",
-    }));
+    let sources: Vec<_> = row
+        .sources
+        .iter()
+        .map(|source| match source {
+            Source::Given => "given",
+            Source::Configuration => "configuration",
+            Source::ThisMachine => "this machine",
+            Source::Cluster => "cluster",
+            Source::Mdns => "mDNS",
+        })
+        .collect();
     let answer = match row.round_trip_ms {
         Some(ms) => format!("yes, in {ms:.1} ms"),
         None => format!("no: {}", row.error.as_deref().unwrap_or("no answer")),
@@ -211,7 +209,7 @@ mod tests {
     use super::*;
 
     fn list(texts: &[&str]) -> Vec<HostPort> {
-        Vec::from_iter(texts.iter().map(|text| HostPort::parse(text, 7712).unwrap()))
+        texts.iter().map(|text| HostPort::parse(text, 7712).unwrap()).collect::<Vec<_>>()
     }
 
     fn change(before: &[HostPort], add: &[&str], forget: &[&str]) -> anyhow::Result<Vec<HostPort>> {
@@ -227,7 +225,7 @@ mod tests {
 
     #[test]
     fn impossible_changes_name_the_way_out() {
-        let full = Vec::from_iter((0..GivenAddresses::MAX).flat_map(|n| list(&[&format!("m{n}")])));
+        let full: Vec<_> = (0..GivenAddresses::MAX).flat_map(|n| list(&[&format!("m{n}")])).collect();
         for (outcome, advice) in [
             (change(&full, &["a"], &[]), "--forget"),
             (change(&full, &["m0"], &["m0"]), "give it once"),

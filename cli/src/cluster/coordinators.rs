@@ -153,12 +153,13 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
     let lost = pomona_coordinator::recover(config, &user(config))?;
     pomona_node::forget_removals(&config.state_folder())?;
     let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
-    tables::say(&match lost.is_empty() {
-        true => "This coordinator was the only one already. Start it again.".to_owned(),
-        false => format!(
+    tables::say(&if lost.is_empty() {
+        "This coordinator was the only one already. Start it again.".to_owned()
+    } else {
+        format!(
             "This coordinator is the only one now, without {}. Start it again; `pomona coordinator add` brings others.",
             lost.join(", ")
-        ),
+        )
     });
     if !lost.is_empty() && config.coordinator_http.ip().is_loopback() {
         tables::inform(OPEN_ENDPOINT);

@@ -111,7 +111,7 @@ impl Dependants {
         let nodes = self.nodes.as_ref()?;
         let nodes = (!self.has_peers && !nodes.is_empty()).then(|| some_of(nodes));
         let clients = self.team_scheme.map(|_| "the clients of the team's URL".to_owned());
-        let cut_off = Vec::from_iter(nodes.into_iter().chain(clients)).join(", and ");
+        let cut_off = nodes.into_iter().chain(clients).collect::<Vec<_>>().join(", and ");
         (!cut_off.is_empty()).then(|| format!("Stopping this coordinator cuts off {cut_off}."))
     }
 }

@@ -63,7 +63,7 @@ fn settings_of_coordinator(config: &Config) -> Vec<&'static str> {
         ("timeouts", config.timeouts != default.timeouts),
         ("cloud", !config.clouds.is_empty()),
     ];
-    Vec::from_iter(changed.into_iter().filter_map(|(key, is_set)| is_set.then_some(key)))
+    changed.into_iter().filter_map(|(key, is_set)| is_set.then_some(key)).collect::<Vec<_>>()
 }
 
 #[cfg(test)]

@@ -175,9 +175,10 @@ impl DrainWait {
         {
             return Ok(false);
         }
-        let left: Vec<String> = match copies.is_empty() {
-            true => holdings.models.iter().map(|model| format!("it holds `{model}`")).collect(),
-            false => copies.iter().map(LastCopy::to_string).collect(),
+        let left: Vec<String> = if copies.is_empty() {
+            holdings.models.iter().map(|model| format!("it holds `{model}`")).collect()
+        } else {
+            copies.iter().map(LastCopy::to_string).collect()
         };
         bail!(
             "{name} is not empty: {}. The drain continues: see `pomona plan show`, or end it with `pomona node uncordon {}`",

@@ -27,10 +27,7 @@ pub(crate) fn token(config: &Config, command: &TokenCommand, json: bool) -> anyh
         }
         TokenCommand::List => {
             let listed = reply(config, &api::LIST_TOKENS, [], &())?;
-            match json {
-                true => tables::print_json(&listed.json),
-                false => show_tokens(&listed.value),
-            }
+            if json { tables::print_json(&listed.json) } else { show_tokens(&listed.value) }
         }
         TokenCommand::Revoke { id } => {
             call(config, &api::REVOKE_TOKEN, [id], &())?;
@@ -104,9 +101,10 @@ fn create(
         token.coordinator = listen::open_quic(config).inspect_err(revoke)?;
         shown = serde_json::to_value(&token)?;
     }
-    match json {
-        true => tables::print_json(&shown),
-        false => tables::say(&instructions(&token, dial, request.ttl_s.unwrap_or_default() / 60)),
+    if json {
+        tables::print_json(&shown)
+    } else {
+        tables::say(&instructions(&token, dial, request.ttl_s.unwrap_or_default() / 60))
     }
     network_check::warn(config);
     Ok(())
@@ -114,11 +112,10 @@ fn create(
 
 /// A coordinator before 0.4.0 refuses the field, in the words of its JSON parser.
 fn explain_unknown_uses(error: anyhow::Error) -> anyhow::Error {
-    match error.to_string().contains("unknown field `uses`") {
-        true => {
-            anyhow!("the coordinator is too old for --uses: update it, or create one token for each machine")
-        }
-        false => error,
+    if error.to_string().contains("unknown field `uses`") {
+        anyhow!("the coordinator is too old for --uses: update it, or create one token for each machine")
+    } else {
+        error
     }
 }
 
@@ -218,12 +215,11 @@ pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<(
     let departure = Departure::of_node(config, node);
     job_losses::report(&call(config, &api::REVOKE_NODE, [&node], &())?);
 
-    let way_back = match has_coordinator {
-        true => {
-            "Its coordinator stays in the cluster. To add the node again, run `pomona doctor` on that machine and \
+    let way_back = if has_coordinator {
+        "Its coordinator stays in the cluster. To add the node again, run `pomona doctor` on that machine and \
              follow the advice."
-        }
-        false => "With a new token (`pomona token create`) the machine joins as a new node.",
+    } else {
+        "With a new token (`pomona token create`) the machine joins as a new node."
     };
     tables::say(&format!("{node} is removed, and its identity is revoked. {way_back}"));
     departure.report();
@@ -284,7 +280,7 @@ mod tests {
                     Command::Join(join) => (join.service, join.start, join.listen),
                     other => panic!("{other:?}"),
                 });
-            assert_eq!(Vec::from_iter(flags), [(true, false, listens), (false, true, listens)]);
+            assert_eq!(flags.collect::<Vec<_>>(), [(true, false, listens), (false, true, listens)]);
             assert_eq!(text.contains("pomona listen"), warns, "{text}");
         }
     }

@@ -154,9 +154,10 @@ impl<'a> NewMachine<'a> {
             let address = Some(parse_dial_address(address)?);
             admin::call(self.config, &DIAL_NODE, [&node.id], &Dial { address })?;
         }
-        match self.facts.unfinished.as_deref() == Some(version) {
-            true => tables::inform("Continuing the earlier installation."),
-            false => self.replace_programs(version)?,
+        if self.facts.unfinished.as_deref() == Some(version) {
+            tables::inform("Continuing the earlier installation.")
+        } else {
+            self.replace_programs(version)?
         }
         let Some(node) = node else {
             return Ok(None);
@@ -179,9 +180,10 @@ impl<'a> NewMachine<'a> {
 
     fn replace_programs(&self, version: &str) -> anyhow::Result<()> {
         tables::inform(&format!("Updating it to Pomona {version}."));
-        let updated = match self.facts.is_installed {
-            true => self.remote.update(&self.package, self.facts.sudo),
-            false => self.remote.install(),
+        let updated = if self.facts.is_installed {
+            self.remote.update(&self.package, self.facts.sudo)
+        } else {
+            self.remote.install()
         };
         if updated.as_ref().is_err_and(|error| error.is::<interrupt::Interrupted>()) {
             // The update still reads the temporary folder.

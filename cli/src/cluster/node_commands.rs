@@ -75,9 +75,10 @@ fn uncordon(config: &Config, node: &str, subject: &str) -> anyhow::Result<()> {
     let was_draining = matches!(availability(), Some(Availability::Draining { .. }));
     admin::call(config, &SET_AVAILABILITY, [&node], &AvailabilityChange::Open)?;
     let is_cordoned = was_draining && availability() == Some(Availability::Cordoned);
-    tables::say(&match is_cordoned {
-        true => format!("{subject} takes requests again, but no new models: an operator's cordon remains."),
-        false => format!("{subject} takes new models and requests."),
+    tables::say(&if is_cordoned {
+        format!("{subject} takes requests again, but no new models: an operator's cordon remains.")
+    } else {
+        format!("{subject} takes new models and requests.")
     });
     Ok(())
 }

@@ -65,21 +65,22 @@ pub(crate) fn run(
                 };
                 pairs.push((key, value));
             }
-            let keys = Vec::from_iter(pairs.iter().map(|(key, _)| edit::plain_key(key)));
+            let keys: Vec<_> = pairs.iter().map(|(key, _)| edit::plain_key(key)).collect();
             change::run((path, environment), &keys, json, |text| {
                 pairs.iter().try_fold(text, |text, (key, value)| edit::set(&text, key, value))
             })
         }
         Some(ConfigCommand::Unset { keys }) => {
-            let plain = Vec::from_iter(keys.iter().map(|key| edit::plain_key(key)));
+            let plain: Vec<_> = keys.iter().map(|key| edit::plain_key(key)).collect();
             change::run((path, environment), &plain, json, |text| {
                 keys.iter().try_fold(text, |text, key| edit::unset(&text, key))
             })
         }
         Some(ConfigCommand::Path) => {
-            match json {
-                true => tables::print_json(&serde_json::json!({ "file": path.to_string_lossy() })),
-                false => tables::say(&path.to_string_lossy()),
+            if json {
+                tables::print_json(&serde_json::json!({ "file": path.to_string_lossy() }))
+            } else {
+                tables::say(&path.to_string_lossy())
             }
             Ok(())
         }

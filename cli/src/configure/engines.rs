@@ -166,10 +166,7 @@ fn memory(port: u16) -> Memory {
 }
 
 fn describe_adoption(name: &ModelName, url: &str, has_running_node: bool) -> String {
-    let when = match has_running_node {
-        true => "from now on",
-        false => "once a node runs here",
-    };
+    let when = if has_running_node { "from now on" } else { "once a node runs here" };
     format!(
         "`{name}` is answered by {url} {when}. The node's own engine and its models are off until `pomona engine release`."
     )

@@ -69,7 +69,7 @@ pub(super) fn notes(config: &Config, machine: &MachineFacts) -> BTreeSet<String>
 /// The text of the file and the variables, of each running part and of this shell.
 fn environments(config: &Config) -> Vec<(String, Variables)> {
     let running = Part::ALL.into_iter().filter_map(|part| Settings::of_running(&config.state, part));
-    let mut all = Vec::from_iter(running.map(|one| (one.loaded_text().unwrap_or_default(), one.variables)));
+    let mut all: Vec<_> = running.map(|one| (one.loaded_text().unwrap_or_default(), one.variables)).collect();
 
     let of_shell = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -84,7 +84,7 @@ fn environments(config: &Config) -> Vec<(String, Variables)> {
 /// Names a variable with one of Pomona's prefixes that nothing reads. Its value may be a secret.
 fn unknown_note(name: &str, config: &Config) -> Option<String> {
     let prefix = PREFIXES.into_iter().find(|prefix| name.to_uppercase().starts_with(prefix))?;
-    let known = Vec::from_iter(variable_names().chain(OF_COMMANDS));
+    let known: Vec<_> = variable_names().chain(OF_COMMANDS).collect();
     let is_cloud_key = config.clouds.values().any(|cloud| cloud.key == CloudKey::Variable(name.to_owned()));
     if known.contains(&name) || is_cloud_key || OF_DEVELOPERS.iter().any(|start| name.starts_with(start)) {
         return None;

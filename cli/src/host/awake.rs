@@ -24,7 +24,7 @@ pub(crate) fn power_source() -> Option<PowerSource> {
 
 /// Whether macOS lists an assertion against idle sleep for the running node or coordinator. Waits briefly for one.
 pub(crate) fn is_held_awake(config: &Config) -> bool {
-    let pids = Vec::from_iter(Part::ALL.into_iter().filter_map(|part| Machine::of(config).pid(part)));
+    let pids: Vec<_> = Part::ALL.into_iter().filter_map(|part| Machine::of(config).pid(part)).collect();
     wait_until(ASSERTION_TIMEOUT, || {
         pomona_probe::idle_sleep_preventers().iter().any(|pid| pids.contains(pid))
     })

@@ -14,10 +14,7 @@ pub(crate) fn watch(acknowledge: fn()) -> anyhow::Result<()> {
 
 /// Fails once after Ctrl-C: the steps that undo the work must still run.
 pub(crate) fn check() -> Result<(), Interrupted> {
-    match IS_PENDING.swap(false, Ordering::Relaxed) {
-        true => Err(Interrupted),
-        false => Ok(()),
-    }
+    if IS_PENDING.swap(false, Ordering::Relaxed) { Err(Interrupted) } else { Ok(()) }
 }
 
 #[derive(Debug)]

@@ -114,10 +114,7 @@ pub(crate) fn is_installed(config: &Config, part: Part) -> bool {
 /// The configuration file and variables of the installed service.
 pub(crate) fn settings(config: &Config, part: Part) -> Option<Settings> {
     let content = installed_file(config, part)?;
-    let mut settings = match is_macos() {
-        true => launchd::settings(&content),
-        false => systemd::settings(&content),
-    };
+    let mut settings = if is_macos() { launchd::settings(&content) } else { systemd::settings(&content) };
     settings.variables.remove("POMONA_STATE");
     Some(settings)
 }
@@ -125,9 +122,10 @@ pub(crate) fn settings(config: &Config, part: Part) -> Option<Settings> {
 fn installed_file(config: &Config, part: Part) -> Option<String> {
     let state = absolute(&config.state);
     let state = state.to_string_lossy();
-    let (path, entry) = match is_macos() {
-        true => (launchd::path(part), launchd::variable("POMONA_STATE", &state)),
-        false => (systemd::path(part), systemd::variable("POMONA_STATE", &state)),
+    let (path, entry) = if is_macos() {
+        (launchd::path(part), launchd::variable("POMONA_STATE", &state))
+    } else {
+        (systemd::path(part), systemd::variable("POMONA_STATE", &state))
     };
     std::fs::read_to_string(path).ok().filter(|content| content.contains(&entry))
 }
@@ -276,10 +274,7 @@ fn run(command: &[String], may_fail: bool) -> anyhow::Result<()> {
         return Ok(());
     };
     // launchctl reports an error when it unloads a service that is not loaded.
-    let errors = match may_fail && is_macos() {
-        true => Stdio::null(),
-        false => Stdio::inherit(),
-    };
+    let errors = if may_fail && is_macos() { Stdio::null() } else { Stdio::inherit() };
     let status = Command::new(program)
         .args(arguments)
         .stdout(std::io::stderr())

@@ -59,9 +59,10 @@ impl Setup {
     pub(crate) fn restart_commands(mut self) -> String {
         let is_only_coordinator = self.coordinator.is_running && !self.node.is_running;
         (self.coordinator.is_running, self.node.is_running) = (false, false);
-        let start = match is_only_coordinator && !self.has_service() {
-            true => "pomona coordinator".to_owned(),
-            false => self.start_command(),
+        let start = if is_only_coordinator && !self.has_service() {
+            "pomona coordinator".to_owned()
+        } else {
+            self.start_command()
         };
         format!("`pomona down`, then `{start}`")
     }

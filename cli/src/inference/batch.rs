@@ -69,9 +69,10 @@ pub(crate) fn run(
         BatchCommand::Run(options) => {
             let files = JobFiles::write(config, &endpoint, options)?;
             let folder = options.file.parent().unwrap_or(Path::new(""));
-            let delivery = match options.detach {
-                true => None,
-                false => Some(Delivery::new(&options.output, folder, json, progress)?),
+            let delivery = if options.detach {
+                None
+            } else {
+                Some(Delivery::new(&options.output, folder, json, progress)?)
             };
             let job = files.submit(&client, &options.file)?;
             if let Some(warning) = job.copies_warning() {
@@ -106,7 +107,7 @@ pub(crate) fn run(
         }
         BatchCommand::List { all: true, .. } => all_owners::list(config, &endpoint, json)?,
         BatchCommand::List { all: false, .. } => match list(&client)? {
-            jobs if json => tables::print_json(&Vec::from_iter(jobs.iter().map(|job| &job.object))),
+            jobs if json => tables::print_json(&jobs.iter().map(|job| &job.object).collect::<Vec<_>>()),
             jobs if jobs.is_empty() => {
                 tables::say("You have no jobs: `pomona batch run FILE` starts one.");
             }
@@ -142,10 +143,7 @@ fn cancel(
 }
 
 fn show(job: &Job, text: &str, json: bool) {
-    match json {
-        true => tables::print_json(&job.object),
-        false => tables::say(text),
-    }
+    if json { tables::print_json(&job.object) } else { tables::say(text) }
 }
 
 fn list(client: &BatchClient<'_>) -> anyhow::Result<Vec<Job>> {
@@ -222,7 +220,7 @@ impl JobFiles {
             "input_file_id": input,
             "endpoint": self.route,
             "completion_window": COMPLETION_WINDOW,
-            "metadata": Job::metadata(&String::from_iter(name.chars().take(JOB_TEXT_CHARS)), rows.as_deref()),
+            "metadata": Job::metadata(&name.chars().take(JOB_TEXT_CHARS).collect::<String>(), rows.as_deref()),
         });
         let created = client.post("batches", &request).and_then(Job::read);
         // The job may exist although its answer was lost.
@@ -327,9 +325,10 @@ impl<'a> Delivery<'a> {
         } else {
             format!("{}\n{}", summary(&job.status, &written, &path), job.accounting(&self.prices))
         };
-        match path == Path::new("-") {
-            true => tables::inform(&text),
-            false => tables::say(&text),
+        if path == Path::new("-") {
+            tables::inform(&text)
+        } else {
+            tables::say(&text)
         }
         Ok(ExitCode::from(if written.errors > 0 { EXIT_ROWS_FAILED } else { 0 }))
     }
@@ -382,10 +381,8 @@ fn unused_path(folder: &Path, input: &str) -> PathBuf {
 }
 
 fn summary(status: &str, written: &Written, path: &Path) -> String {
-    let target = match path == Path::new("-") {
-        true => "standard output".to_owned(),
-        false => path.display().to_string(),
-    };
+    let target =
+        if path == Path::new("-") { "standard output".to_owned() } else { path.display().to_string() };
     let mut lines = vec![format!("Wrote {} to {target}. Job {status}.", counted(written.rows, "row"))];
     if let Some(first) = &written.first_error {
         lines.push(format!("errors    {}, first {}", counted(written.errors, "row"), printable(first)));

@@ -25,10 +25,7 @@ use crate::terminal::tables;
 /// Returns only after `--print` or an error: the tool replaces this process, with its signals and exit status.
 pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Result<()> {
     let tool = options.tool;
-    let program = match options.print {
-        true => None,
-        false => Some(find_program(tool)?),
-    };
+    let program = if options.print { None } else { Some(find_program(tool)?) };
     let endpoint = Endpoint::remote(config, &options.remote)?.unwrap_or_else(|| Endpoint::for_tools(config));
     let facts = gather_facts(config, &endpoint)?;
     let listed = list_models(config, &endpoint, &facts)?;
@@ -76,12 +73,13 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
     invocation.arguments.extend(arguments);
 
     let Some(program) = program else {
-        match json {
-            true => tables::print_json(&json!({
+        if json {
+            tables::print_json(&json!({
                 "endpoint": target.origin, "model": target.model, "context": target.context,
                 "vision": target.has_vision, "command": invocation,
-            })),
-            false => tables::say(&invocation.shell_line()),
+            }))
+        } else {
+            tables::say(&invocation.shell_line())
         }
         return Ok(());
     };

@@ -187,7 +187,7 @@ fn certificate(config: &Config, source: TlsSource<'_>) -> Result<Certificate, St
         TlsSource::Files { certificate, key } => Certificates::read(certificate, key),
         TlsSource::Cluster if Machine::of(config).has_coordinator() => {
             let names = pomona_probe::certified_names(&pomona_node::default_name(config));
-            let hosts = BTreeSet::from_iter(names.iter().filter_map(|name| local_name(name)));
+            let hosts: BTreeSet<_> = names.iter().filter_map(|name| local_name(name)).collect();
             return Ok(Certificate { hosts: Vec::from_iter(hosts), left: None });
         }
         TlsSource::Cluster => match pomona_node::issued_certificate(config) {
@@ -245,15 +245,14 @@ fn reach(membership: &ClusterMembership) -> (Vec<Probe>, bool) {
         Ok(runtime.block_on(membership.identify(address))?)
     };
     let answers: Vec<_> = thread::scope(|scope| {
-        let probes = Vec::from_iter(
-            membership
-                .coordinators
-                .iter()
-                .map(|&address| scope.spawn(move || (address, dial(address).map_err(unreached)))),
-        );
+        let probes: Vec<_> = membership
+            .coordinators
+            .iter()
+            .map(|&address| scope.spawn(move || (address, dial(address).map_err(unreached))))
+            .collect();
         probes.into_iter().map(result).collect()
     });
-    let reached = BTreeSet::from_iter(answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.0));
+    let reached: BTreeSet<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.0).collect();
     let probes =
         answers.into_iter().map(|(address, answer)| (address, answer.map(|(_, round_trip)| round_trip)));
     (probes.collect(), reached.len() >= membership.coordinator_count.max(1))

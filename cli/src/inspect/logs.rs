@@ -36,11 +36,13 @@ struct Traces {
 impl Traces {
     fn of(config: &Config, part: Part) -> Self {
         let file = log_path(&config.state, part);
-        let service =
-            service::is_installed(config, part).then(|| match pomona_common::platform::is_macos() {
-                true => Source::File(file.clone()),
-                false => Source::Journal(service::unit(part)),
-            });
+        let service = service::is_installed(config, part).then(|| {
+            if pomona_common::platform::is_macos() {
+                Source::File(file.clone())
+            } else {
+                Source::Journal(service::unit(part))
+            }
+        });
         Self { running: Machine::of(config).running(part), service, leftover: file.exists().then_some(file) }
     }
 
@@ -58,11 +60,11 @@ impl Traces {
 pub(crate) fn run(config: &Config, options: &Logs) -> anyhow::Result<()> {
     let mut parts = vec![Part::Node, Part::Coordinator];
     parts.retain(|part| options.part.as_deref().is_none_or(|given| given == part.name()));
-    let mut traces = Vec::from_iter(parts.into_iter().map(|part| Traces::of(config, part)));
+    let mut traces: Vec<_> = parts.into_iter().map(|part| Traces::of(config, part)).collect();
     if traces.iter().any(|traces| traces.running.is_some()) {
         traces.retain(|traces| traces.running.is_some());
     }
-    let mut sources = Vec::from_iter(traces.into_iter().filter_map(Traces::source));
+    let mut sources: Vec<_> = traces.into_iter().filter_map(Traces::source).collect();
     sources.dedup();
     ensure!(
         !sources.is_empty(),

@@ -95,7 +95,7 @@ fn listed(status: &Status, power: Option<&History>, screen: Option<Screen>) -> S
     };
     let nodes = if screen.is_some() { by_urgency(status) } else { Vec::from_iter(&status.nodes) };
     let rows: Vec<Vec<String>> = nodes.iter().copied().map(cells).collect();
-    let mut notes = Vec::from_iter(nodes.iter().copied().filter_map(explanation));
+    let mut notes: Vec<_> = nodes.iter().copied().filter_map(explanation).collect();
     notes.extend(nodes.iter().copied().flat_map(of_gpu).map(|item| item.problem));
     notes.extend(mixed_versions(status).map(|item| item.problem));
     let lines = match screen {
@@ -130,11 +130,11 @@ fn split_table(columns: &[Column], rows: &[Vec<String>], width: usize) -> String
     }
     parts.push(part);
     let laid_out = |part: &Vec<usize>| {
-        let header = Vec::from_iter(part.iter().map(|nth| columns[*nth].0));
+        let header: Vec<_> = part.iter().map(|nth| columns[*nth].0).collect();
         let cells = |row: &Vec<String>| part.iter().map(|nth| row[*nth].clone()).collect();
         tables::laid_out(&header, rows.iter().map(cells).collect())
     };
-    Vec::from_iter(parts.iter().map(laid_out)).join("\n\n")
+    parts.iter().map(laid_out).collect::<Vec<_>>().join("\n\n")
 }
 
 fn row(node: &NodeStatus) -> [String; COLUMNS.len()] {
@@ -228,7 +228,7 @@ mod tests {
         {
             let screen = Screen { width };
             let text = listed(&fleet(count, name_chars), None, Some(screen));
-            let lines = Vec::from_iter(text.lines().map(str::to_owned));
+            let lines: Vec<_> = text.lines().map(str::to_owned).collect();
             assert_fits(screen, &lines);
             assert!(lines[1].contains(&format!("m{} ", count - 1)) && lines[1].contains(" lost"), "{text}");
             assert_eq!(text.contains(" more: "), left_out, "{text}");

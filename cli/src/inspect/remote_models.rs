@@ -10,7 +10,7 @@ use crate::terminal::tables;
 pub(super) fn list(endpoint: &Endpoint, json: bool) -> anyhow::Result<()> {
     let models = endpoint.model_entries()?;
     if json {
-        tables::print_json(&Vec::from_iter(models.iter().map(object)));
+        tables::print_json(&models.iter().map(object).collect::<Vec<_>>());
     } else if models.is_empty() {
         tables::say(&format!("{} has no model for this key: ask its operator.", endpoint.origin()));
     } else {

@@ -48,9 +48,10 @@ pub(crate) fn run(
     }
     outcome?;
     let report = report.without_home(&environment.get("HOME").unwrap_or_default())?;
-    match json {
-        true => tables::print_json(&serde_json::to_value(&report)?),
-        false => tables::table(&["", "STEP", "FOUND"], report.rows()),
+    if json {
+        tables::print_json(&serde_json::to_value(&report)?)
+    } else {
+        tables::table(&["", "STEP", "FOUND"], report.rows())
     }
     match report.failed().as_slice() {
         [] => Ok(()),

@@ -49,7 +49,7 @@ pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()>
         .chain(busiest_caller(status))
         .chain(removed_but_running(status))
         .chain(clocks::wrong(status));
-    let mut notes = Vec::from_iter(items.map(|item| format!("warning: {}: {}", item.problem, item.remedy)));
+    let mut notes: Vec<_> = items.map(|item| format!("warning: {}: {}", item.problem, item.remedy)).collect();
     if Machine::of(config).removal() == RemovalState::Removed {
         let remedy = Setup::of(config).removed_coordinator_remedy();
         notes.push(format!("warning: this machine's coordinator was removed: {remedy}"));
@@ -81,7 +81,7 @@ fn away_summary(status: &Status, why: &str) -> Vec<String> {
     let mut lines = vec![format!("cluster   unreachable: {why}")];
     lines.extend(status.nodes.iter().map(node_line));
     lines.push(loaded_line(status));
-    let elsewhere = Vec::from_iter(status.unavailable.iter().map(|model| model.model.as_str()));
+    let elsewhere: Vec<_> = status.unavailable.iter().map(|model| model.model.as_str()).collect();
     if !elsewhere.is_empty() {
         lines.push(format!("elsewhere {} (unreachable)", elsewhere.join(", ")));
     }
@@ -93,7 +93,7 @@ fn node_line(node: &NodeStatus) -> String {
 }
 
 fn loaded_line(status: &Status) -> String {
-    let loaded = Vec::from_iter(status.loaded.iter().map(ModelName::as_str)).join(", ");
+    let loaded = status.loaded.iter().map(ModelName::as_str).collect::<Vec<_>>().join(", ");
     format!("loaded    {}", or_dash((!loaded.is_empty()).then_some(loaded)))
 }
 
@@ -218,7 +218,7 @@ pub(crate) fn models(config: &Config, remote: &Remote, json: bool) -> anyhow::Re
     let row = |model: &ModelStatus| {
         let record = &model.record;
         let holders = status.nodes.iter().filter(|node| node.has_loaded(&record.name));
-        let holders = Vec::from_iter(holders.map(|node| node.name.as_str()));
+        let holders: Vec<_> = holders.map(|node| node.name.as_str()).collect();
         let is_elsewhere = status.unavailable.iter().any(|other| other.model == record.name);
         vec![
             record.name.to_string(),
@@ -360,8 +360,8 @@ pub(crate) mod fixtures {
 
     /// Idle nodes with names of this length, and a lost one at the end.
     pub(crate) fn fleet(count: usize, name_chars: usize) -> Status {
-        let mut nodes =
-            Vec::from_iter((0..count).map(|nth| node(&format!("{nth:m>name_chars$}"), &["coder"])));
+        let mut nodes: Vec<_> =
+            (0..count).map(|nth| node(&format!("{nth:m>name_chars$}"), &["coder"])).collect();
         let lost = nodes.last_mut().unwrap();
         (lost.connected, lost.presence) = (false, pomona_decide::Presence::Lost);
         lost.target = serde_json::from_value(json!({ "generation": 1, "models": {} })).unwrap();
@@ -444,6 +444,6 @@ mod tests {
             ("studio", "coder", Some(262_144)),
             ("studio", "removed", None),
         ];
-        assert_eq!(Vec::from_iter(rows), expected);
+        assert_eq!(rows.collect::<Vec<_>>(), expected);
     }
 }

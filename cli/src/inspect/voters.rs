@@ -7,14 +7,15 @@ use pomona_admin::coordinators::CoordinatorStatus;
 
 /// Warnings about the number, the machines and the distances of the voters.
 pub(crate) fn warnings(coordinators: &[CoordinatorStatus]) -> Vec<String> {
-    let voters = Vec::from_iter(coordinators.iter().filter(|one| one.votes));
+    let voters: Vec<_> = coordinators.iter().filter(|one| one.votes).collect();
     let mut warnings = Vec::new();
     let reachable = voters.iter().filter(|one| one.takes_part()).count();
     let quorum = voters.len() / 2 + 1;
     if voters.len() > 1 && reachable < quorum {
-        let (able, remedy) = match voters.iter().any(|one| one.stopped.is_some()) {
-            true => ("can write", "free space on full disks, and start missing coordinators"),
-            false => ("reachable", "start the missing coordinators"),
+        let (able, remedy) = if voters.iter().any(|one| one.stopped.is_some()) {
+            ("can write", "free space on full disks, and start missing coordinators")
+        } else {
+            ("reachable", "start the missing coordinators")
         };
         warnings.push(format!(
             "warning: no quorum ({reachable} of {} voters {able}, {quorum} needed): requests are answered, but nothing can be changed; {remedy}",

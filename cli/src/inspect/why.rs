@@ -143,9 +143,10 @@ impl<'a> Explanation<'a> {
             ("Running elsewhere now", &self.running_elsewhere),
             ("Answered elsewhere in the last ten minutes", &self.answered_elsewhere),
         ] {
-            let counts = match is_brief {
-                true => brief::counts(counts),
-                false => counts.iter().map(|(name, count)| format!("{count} on {name}")).collect(),
+            let counts = if is_brief {
+                brief::counts(counts)
+            } else {
+                counts.iter().map(|(name, count)| format!("{count} on {name}")).collect()
             };
             if !counts.is_empty() {
                 lines.push(format!("{heading}: {}.", counts.join(", ")));

@@ -244,9 +244,10 @@ fn announce(
             }
         }
     }
-    match json {
-        true => tables::print_json(&fields),
-        false => tables::say(&text),
+    if json {
+        tables::print_json(&fields)
+    } else {
+        tables::say(&text)
     }
     parts
 }

@@ -98,9 +98,10 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
     tables::inform("Draining: answers and last copies of models move to other nodes.");
     let within_s = UNINSTALL_DRAIN.as_secs();
     // A rented machine deletes its models when it leaves; others keep them on their disks.
-    let if_blocked = match crate::client::admin::status(config).is_ok_and(|status| status.restricted) {
-        true => IfBlocked::Fail,
-        false => IfBlocked::Warn,
+    let if_blocked = if crate::client::admin::status(config).is_ok_and(|status| status.restricted) {
+        IfBlocked::Fail
+    } else {
+        IfBlocked::Warn
     };
     let drained = call(config, &SET_AVAILABILITY, [&node], &AvailabilityChange::Draining { within_s })
         .and_then(|_| wait_until_empty(config, &node, UNINSTALL_DRAIN, if_blocked));

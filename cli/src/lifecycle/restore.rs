@@ -42,10 +42,14 @@ pub(crate) fn restore(
 
     let had_state_folder = config.state.exists();
     let _ = fs::remove_dir_all(&unpacked);
-    let prepared = unpack(&mut archive, &unpacked).and_then(|()| match is_member {
-        // A member's node keeps its identity, to which its name, role and pins belong.
-        true => Ok(or_absent(fs::remove_dir_all(StateFolder::new(&unpacked).node()))?),
-        false => renew_membership(&StateFolder::new(&unpacked)),
+    let prepared = unpack(&mut archive, &unpacked).and_then(|()| {
+        if is_member {
+            // A member's node keeps its identity, to which its name, role and pins belong.
+
+            Ok(or_absent(fs::remove_dir_all(StateFolder::new(&unpacked).node()))?)
+        } else {
+            renew_membership(&StateFolder::new(&unpacked))
+        }
     });
     if let Err(error) = prepared {
         let _ = fs::remove_dir_all(&unpacked);
@@ -77,9 +81,10 @@ pub(crate) fn restore(
 
 /// An error of the system, such as a full disk, says nothing about the backup. redb passes one on only as text.
 fn explain(error: anyhow::Error, file: &Path, config: &Config) -> anyhow::Error {
-    let problem = match format!("{error:#}").contains("(os error ") {
-        true => format!("cannot unpack {} into {}", file.display(), config.state.display()),
-        false => format!("{} is damaged", file.display()),
+    let problem = if format!("{error:#}").contains("(os error ") {
+        format!("cannot unpack {} into {}", file.display(), config.state.display())
+    } else {
+        format!("{} is damaged", file.display())
     };
     error.context(format!("{problem}; nothing was changed"))
 }

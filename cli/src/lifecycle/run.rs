@@ -140,13 +140,12 @@ fn refuse_second_start(config: &Config, parts: Parts) -> anyhow::Result<()> {
     let Some(&part) = parts.list().iter().find(|part| Machine::of(config).runs(**part)) else {
         return Ok(());
     };
-    match service::is_installed(config, part) {
-        true => bail!(
+    if service::is_installed(config, part) {
+        bail!(
             "this machine's {part} already runs as a service: see `pomona status`, or restart it with `pomona up --service`"
-        ),
-        false => {
-            bail!("this machine's {part} already runs: see `pomona status`, or stop it with `pomona down`")
-        }
+        )
+    } else {
+        bail!("this machine's {part} already runs: see `pomona status`, or stop it with `pomona down`")
     }
 }
 
@@ -186,9 +185,10 @@ fn show_node_to_page(config: &Config) {
 /// Stops whatever runs on this state folder.
 pub(crate) fn down(config: &Config) -> anyhow::Result<()> {
     let stopped = [stop(config, Part::Node)?, stop(config, Part::Coordinator)?];
-    tables::say(match stopped.contains(&true) {
-        true => "Pomona has stopped on this machine.",
-        false => "Pomona is not running on this machine.",
+    tables::say(if stopped.contains(&true) {
+        "Pomona has stopped on this machine."
+    } else {
+        "Pomona is not running on this machine."
     });
     Ok(())
 }

@@ -76,7 +76,7 @@ pub(crate) fn run(
     let endpoints =
         if is_member { urls::endpoints_once_connected(&running) } else { urls::endpoints(&running) };
     if json {
-        let endpoints = Vec::from_iter(endpoints.lines());
+        let endpoints: Vec<_> = endpoints.lines().collect();
         tables::print_json(&serde_json::json!({ "services": parts, "endpoints": endpoints }));
     } else {
         tables::say("Pomona runs as a service, also after a reboot. `pomona logs` shows its log.");

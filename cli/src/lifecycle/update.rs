@@ -139,9 +139,10 @@ impl Updater<'_> {
         }
         tables::inform(&format!("An update to {} was interrupted.", journal.to));
         self.installation.settle()?;
-        let outcome = match self.installation.is_replaced() {
-            true => self.finish(&mut journal),
-            false => Err(self.undo(&journal, "it is undone")),
+        let outcome = if self.installation.is_replaced() {
+            self.finish(&mut journal)
+        } else {
+            Err(self.undo(&journal, "it is undone"))
         };
         tables::inform(&match outcome {
             Ok(()) => format!("It is finished now.{}", self.restart_advice(&journal)),
@@ -334,11 +335,10 @@ impl Updater<'_> {
 
     fn restart_advice(&self, journal: &Journal) -> String {
         let lines = journal.processes.to_type(self.config);
-        match lines.is_empty() {
-            true => String::new(),
-            false => {
-                format!("\nStart it again, with the same variables as before: `{}`", lines.join("` and `"))
-            }
+        if lines.is_empty() {
+            String::new()
+        } else {
+            format!("\nStart it again, with the same variables as before: `{}`", lines.join("` and `"))
         }
     }
 
@@ -361,9 +361,10 @@ impl Updater<'_> {
         };
         let mut after = self.restart_advice(journal);
         if after.is_empty() {
-            after.push_str(match journal.processes.is_empty() {
-                true => " It was not running, and was not started.",
-                false => " It runs again.",
+            after.push_str(if journal.processes.is_empty() {
+                " It was not running, and was not started."
+            } else {
+                " It runs again."
             });
         }
         tables::say(&format!("Updated {} to {version} in {prefix}.{after}", journal.from));

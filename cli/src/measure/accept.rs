@@ -126,7 +126,8 @@ impl Runner<'_> {
             run: self.lease.run,
             plan: Box::new(self.plan.clone()),
         })?;
-        let budgets = Vec::from_iter(self.plan.budgets.iter().map(|(name, limit)| format!("{name}={limit}")));
+        let budgets: Vec<_> =
+            self.plan.budgets.iter().map(|(name, limit)| format!("{name}={limit}")).collect();
         tables::inform(&format!(
             "Trying {} with {} on {}; Ctrl-C restores the knobs.\nBudgets: {}",
             self.plan.change_text(),
@@ -156,9 +157,10 @@ impl Runner<'_> {
 
     fn measure(&mut self, load: Load, is_candidate: bool) -> anyhow::Result<Measurement> {
         self.announce(format!("{load}, {}", if is_candidate { "candidate" } else { "baseline" }));
-        self.lease.stage = match is_candidate {
-            true => TrialStage::Candidate(self.plan.candidate.clone()),
-            false => TrialStage::Baseline,
+        self.lease.stage = if is_candidate {
+            TrialStage::Candidate(self.plan.candidate.clone())
+        } else {
+            TrialStage::Baseline
         };
         let before = self.wait_for_reports(|view| {
             let mut engines = view.nodes.values().flat_map(|node| &node.report.engine);

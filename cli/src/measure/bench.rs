@@ -70,13 +70,14 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
         .context("the size of this machine's memory is unavailable")?;
     let speed = ChipSpeed::of(&machine.chip, memory).filter(|_| engine.backend == "metal");
     let plan = Plan {
-        contexts: BTreeSet::from_iter(options.contexts.iter().copied()),
+        contexts: options.contexts.iter().copied().collect::<BTreeSet<_>>(),
         tokens: options.tokens,
         streams: options.streams,
         rounds: options.rounds,
-        kv_budget_bytes: match config.automatic_kv_budget {
-            true => footprint.kv_budget(memory, &engine),
-            false => config.knobs.kv_budget_bytes,
+        kv_budget_bytes: if config.automatic_kv_budget {
+            footprint.kv_budget(memory, &engine)
+        } else {
+            config.knobs.kv_budget_bytes
         },
         bandwidth_bytes_per_s: speed.map(|speed| speed.bandwidth_bytes_per_s),
         footprint,
@@ -99,9 +100,10 @@ pub(crate) fn run(shell: &Config, options: &Bench, json: bool) -> anyhow::Result
     // Not joined: after Ctrl-C it may wait for a long prefill, and its engine ends with this process.
     std::thread::spawn(move || runner.run(launcher, trials));
     let outcome = collect(&events, &mut report);
-    match json {
-        true => tables::print_json(&report.to_json(&meter.conditions(), outcome.as_ref().err())),
-        false => report.print(&meter.conditions()),
+    if json {
+        tables::print_json(&report.to_json(&meter.conditions(), outcome.as_ref().err()))
+    } else {
+        report.print(&meter.conditions())
     }
     outcome?;
     match report.failures() {
@@ -136,7 +138,7 @@ fn choose_model(stored: Vec<ModelRecord>, typed: Option<&str>) -> anyhow::Result
     let named = |name: &str| stored.iter().find(|model| model.name.as_str() == name);
     let exact = named(typed).or_else(|| named(store::default_name(typed)?.as_str()));
     let Some(model) = exact.or_else(|| pomona_api::resolve_model(typed, &stored)) else {
-        let names = Vec::from_iter(stored.iter().map(|model| model.name.to_string()));
+        let names: Vec<_> = stored.iter().map(|model| model.name.to_string()).collect();
         bail!("{} (only this machine's models count)", unknown_name("model", typed, names));
     };
     ensure!(is_chat(model), "{} is no chat model of Pomona's engine, so it cannot be measured", model.name);

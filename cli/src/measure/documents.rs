@@ -84,5 +84,5 @@ fn laid_out(table: &Table) -> String {
         let cells = row.iter().filter(|(column, _)| columns.contains(column));
         cells.map(|(_, cell)| cell.readable()).collect()
     });
-    tables::laid_out(&Vec::from_iter(headings.iter().map(String::as_str)), rows.collect())
+    tables::laid_out(&headings.iter().map(String::as_str).collect::<Vec<_>>(), rows.collect())
 }

@@ -51,12 +51,14 @@ fn all(config: &Config) -> anyhow::Result<Vec<ListedTicket>> {
     let runs = Run::all(&admin::get(config, &acceptance::LIST_STEPS)?);
     let gates = admin::get(config, &gates::SHOW)?.tickets.into_iter();
     let documents = gates.map(of_gate).chain(runs.iter().filter_map(ticket::of_run));
-    let mut tickets = Vec::from_iter(documents.map(|document| ListedTicket {
-        name: overview_cell(&document, "ticket"),
-        opened: overview_cell(&document, "opened"),
-        summary: printable(&document.summary),
-        document,
-    }));
+    let mut tickets: Vec<_> = documents
+        .map(|document| ListedTicket {
+            name: overview_cell(&document, "ticket"),
+            opened: overview_cell(&document, "opened"),
+            summary: printable(&document.summary),
+            document,
+        })
+        .collect();
     tickets.sort_by(|a, b| a.opened.cmp(&b.opened));
     Ok(tickets)
 }

@@ -39,7 +39,7 @@ pub(crate) fn agent_model(hardware: Hardware) -> Option<Recommendation> {
         Some(Choice { model, context: found.context?, first_wait: found.first_wait })
     };
     let advised = BUILT_IN.iter().filter(|model| model.is_advised());
-    let choices = Vec::from_iter(advised.filter_map(on_machine));
+    let choices: Vec<_> = advised.filter_map(on_machine).collect();
     let by_memory = best(&choices, Duration::MAX)?;
     let choice = best(&choices, MAX_FIRST_WAIT).unwrap_or(by_memory);
     Some(Recommendation { choice, too_slow: (choice != by_memory).then_some(by_memory) })

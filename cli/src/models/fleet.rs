@@ -119,7 +119,7 @@ impl Group {
     pub(crate) fn measured_tokens_per_s(&self, model: &str) -> Option<f64> {
         let all = self.members.iter().flat_map(|member| &member.measured);
         let own = all.filter(|(name, _)| name.as_str() == model);
-        let mut times = Vec::from_iter(own.filter_map(|(_, speed)| speed.decode_ns_per_token));
+        let mut times: Vec<_> = own.filter_map(|(_, speed)| speed.decode_ns_per_token).collect();
         times.sort_unstable();
         Some(1e9 / (*times.get(times.len() / 2)?).max(1) as f64)
     }
@@ -182,7 +182,7 @@ pub(crate) mod tests {
         let kinds = [("Apple M4", 16), ("Apple M4 Pro", 48)].into_iter().cycle();
         let machines = kinds.map(|(chip, gib)| machine("mini", chip, gib, MachineRole::Rack));
         let groups = merged(machines.take(200));
-        let found = Vec::from_iter(groups.iter().map(|group| (group.label.as_str(), group.members.len())));
+        let found: Vec<_> = groups.iter().map(|group| (group.label.as_str(), group.members.len())).collect();
         assert_eq!(found, [("M4 Pro, 48 GB", 100), ("M4, 16 GB", 100)]);
     }
 

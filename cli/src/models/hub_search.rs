@@ -106,7 +106,7 @@ fn each_within<I: Send + Sync + 'static, O: Send + 'static>(
     job: impl Fn(&I) -> O + Send + Sync + 'static,
 ) -> Vec<Option<O>> {
     let deadline = Instant::now() + limit;
-    let mut outputs = Vec::from_iter(inputs.iter().map(|_| None));
+    let mut outputs: Vec<_> = inputs.iter().map(|_| None).collect();
     let (sender, receiver) = sync_channel(inputs.len());
     let shared = Arc::new((inputs, job, AtomicUsize::new(0)));
     for _ in 0..MAX_PARALLEL_REQUESTS.min(outputs.len()) {
@@ -175,9 +175,8 @@ fn judge_config(hit: &Hit, json: &[u8], bytes: Option<u64>) -> Judgement {
         note: None,
         purposes: purposes.collect(),
         bytes,
-        shape: bytes.map(|bytes| match is_encoder {
-            true => Shape::of_encoder(&config, bytes),
-            false => Shape::of_decoder(&config, bytes),
+        shape: bytes.map(|bytes| {
+            if is_encoder { Shape::of_encoder(&config, bytes) } else { Shape::of_decoder(&config, bytes) }
         }),
     }
 }
@@ -233,8 +232,8 @@ mod tests {
 
     #[test]
     fn jobs_keep_their_order_and_a_stalled_one_is_given_up() {
-        let doubled = each_within(Duration::from_secs(600), Vec::from_iter(0..20), |n: &u32| n * 2);
-        assert_eq!(doubled, Vec::from_iter((0..20).map(|n| Some(n * 2))));
+        let doubled = each_within(Duration::from_secs(600), (0..20).collect::<Vec<_>>(), |n: &u32| n * 2);
+        assert_eq!(doubled, (0..20).map(|n| Some(n * 2)).collect::<Vec<_>>());
         let stalled = each_within(Duration::from_millis(10), vec![600], |seconds: &u64| {
             std::thread::sleep(Duration::from_secs(*seconds));
         });

@@ -160,9 +160,10 @@ pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
         "no option says what to change: see `pomona model place --help`"
     );
     let reply = admin::call(config, &api::CHANGE_POLICY, [&place.model], &change)?;
-    tables::say(match reply.changed {
-        true => "The policy is set, and the next plan follows it: `pomona plan show`.",
-        false => "The model has this policy already.",
+    tables::say(if reply.changed {
+        "The policy is set, and the next plan follows it: `pomona plan show`."
+    } else {
+        "The model has this policy already."
     });
     Ok(())
 }
@@ -170,9 +171,10 @@ pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
 /// Runs `pomona cloud private`.
 pub(crate) fn set_private(config: &Config, model: &str, private: bool) -> anyhow::Result<()> {
     admin::call(config, &api::SET_PRIVATE, [&model], &Privacy { private })?;
-    tables::say(&match private {
-        true => format!("{model} is private: its prompts go to no cloud and to no rented Mac."),
-        false => format!("{model} is not private: its prompts follow the fallback lists."),
+    tables::say(&if private {
+        format!("{model} is private: its prompts go to no cloud and to no rented Mac.")
+    } else {
+        format!("{model} is not private: its prompts follow the fallback lists.")
     });
     // The mark is set, so a failed look at the copies is no error.
     if private
@@ -197,12 +199,15 @@ fn rented_copies<'a>(
         .into_iter()
         .filter(|(name, _)| holders.iter().any(|holder| holder == name))
         .partition(|(_, role)| *role == MachineRole::Rented);
-    let note = |name: &str| match own.is_empty() {
-        true => format!(
-            "{name} is rented and keeps its copy, which answers nothing, until a connected machine of yours \
+    let note = |name: &str| {
+        if own.is_empty() {
+            format!(
+                "{name} is rented and keeps its copy, which answers nothing, until a connected machine of yours \
              stores one: run `pomona pull {model}` there."
-        ),
-        false => format!("{name} is rented and now deletes its copy, unless its version is before 0.3.0."),
+            )
+        } else {
+            format!("{name} is rented and now deletes its copy, unless its version is before 0.3.0.")
+        }
     };
     rented.into_iter().map(|(name, _)| note(name)).collect()
 }

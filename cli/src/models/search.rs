@@ -29,7 +29,7 @@ pub(crate) fn run(
     purpose: Option<Purpose>,
     json: bool,
 ) -> anyhow::Result<()> {
-    let query = Vec::from_iter(words.iter().flat_map(|word| word.split_whitespace())).join(" ");
+    let query = words.iter().flat_map(|word| word.split_whitespace()).collect::<Vec<_>>().join(" ");
     ensure!(
         query.chars().count() <= MAX_QUERY_CHARS,
         "a search has at most {MAX_QUERY_CHARS} characters: give a few words of the model's name"
@@ -40,15 +40,14 @@ pub(crate) fn run(
     if !is_cluster {
         groups.extend(this_machine(config));
     }
-    let hits = match query.is_empty() {
-        true => Ok(Vec::new()),
-        false => hub_search::search(store::hub(), &query, purpose),
-    };
+    let hits =
+        if query.is_empty() { Ok(Vec::new()) } else { hub_search::search(store::hub(), &query, purpose) };
     let scope = Scope { status: &status, groups: &groups, is_cluster };
     let results = Results::new(&scope, &query, purpose, hits);
-    match json {
-        true => tables::print_json(&results),
-        false => table::print(&results, query.is_empty()),
+    if json {
+        tables::print_json(&results)
+    } else {
+        table::print(&results, query.is_empty())
     }
     Ok(())
 }

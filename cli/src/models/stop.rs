@@ -36,7 +36,7 @@ pub(crate) fn run(config: &Config, options: &Stop, json: bool) -> anyhow::Result
     let model = model_named(&status, &options.model)?;
     let chosen = chosen_nodes(config, options, &status)?;
     let holders = status.nodes.iter().filter(|node| chosen.contains(&node.id) && holds(node, &model));
-    let holders = Vec::from_iter(holders.map(|node| node.id));
+    let holders: Vec<_> = holders.map(|node| node.id).collect();
     if !holders.is_empty() {
         // Named nodes without the model are stopped too, or a replica could move from one to the other.
         record_stop(config, &model, (!options.all).then_some(chosen.as_slice()))?;
@@ -46,7 +46,7 @@ pub(crate) fn run(config: &Config, options: &Stop, json: bool) -> anyhow::Result
         let nodes = status.nodes.iter();
         let nodes =
             nodes.filter(|node| holders.contains(&node.id) == is_stopped && holds(node, &model) == is_held);
-        Vec::from_iter(nodes.map(|node| node.name.clone()))
+        nodes.map(|node| node.name.clone()).collect::<Vec<_>>()
     };
     let outcome = Outcome {
         unloaded: names(true, false),
@@ -54,9 +54,10 @@ pub(crate) fn run(config: &Config, options: &Stop, json: bool) -> anyhow::Result
         elsewhere: names(false, true),
         model: model.clone(),
     };
-    match json {
-        true => tables::print_json(&outcome),
-        false => tables::say(&describe(&outcome)),
+    if json {
+        tables::print_json(&outcome)
+    } else {
+        tables::say(&describe(&outcome))
     }
     Ok(())
 }
@@ -121,9 +122,10 @@ fn describe(outcome: &Outcome) -> String {
     let [unloaded, pending, elsewhere] =
         [&outcome.unloaded, &outcome.pending, &outcome.elsewhere].map(|nodes| nodes.join(", "));
     if unloaded.is_empty() && pending.is_empty() {
-        return match elsewhere.is_empty() {
-            true => format!("{model} is not loaded."),
-            false => format!("{model} is loaded only on {elsewhere}: --node NODE or --all stops it there."),
+        return if elsewhere.is_empty() {
+            format!("{model} is not loaded.")
+        } else {
+            format!("{model} is loaded only on {elsewhere}: --node NODE or --all stops it there.")
         };
     }
     let mut sentences = Vec::new();
@@ -133,9 +135,10 @@ fn describe(outcome: &Outcome) -> String {
     if !pending.is_empty() {
         sentences.push(format!("{model} will be unloaded from {pending} when its answers there have ended."));
     }
-    sentences.push(match elsewhere.is_empty() {
-        true => "The next request loads it again.".to_owned(),
-        false => format!("It still answers on {elsewhere}."),
+    sentences.push(if elsewhere.is_empty() {
+        "The next request loads it again.".to_owned()
+    } else {
+        format!("It still answers on {elsewhere}.")
     });
     sentences.join(" ")
 }
@@ -148,7 +151,7 @@ mod tests {
     fn the_result_says_where_the_model_went_and_where_it_stays() {
         let said = |lists: [&str; 3]| {
             let [unloaded, pending, elsewhere] =
-                lists.map(|names| Vec::from_iter(names.split_whitespace().map(str::to_owned)));
+                lists.map(|names| names.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
             describe(&Outcome { model: "m".parse().unwrap(), unloaded, pending, elsewhere })
         };
         assert_eq!(said(["", "", ""]), "m is not loaded.");

@@ -190,7 +190,7 @@ fn refuse_misspelling(config: &Config, text: &str) -> anyhow::Result<()> {
     let listed = admin::status(config).unwrap_or_default().models;
     let records = listed.into_iter().map(|model| model.record);
     let records = records.chain(pomona_node::store::scan(&folder(config)));
-    let known = Vec::from_iter(records.map(|record| record.name.to_string()));
+    let known: Vec<_> = records.map(|record| record.name.to_string()).collect();
     if known.iter().any(|name| name == text) {
         return Ok(());
     }
@@ -358,9 +358,10 @@ pub(crate) fn list(config: &Config, only_partial: bool, json: bool) -> anyhow::R
         tables::table(&["MODEL", "SIZE", "CONTEXT", "DIGEST", "TASK"], stored.chain(partial).collect());
     }
     for name in partials.keys() {
-        let state = match pomona_node::store::next_folder(&models, name).exists() {
-            true => "has a new version that does not serve yet:",
-            false => "is partly downloaded: the same pull resumes it,",
+        let state = if pomona_node::store::next_folder(&models, name).exists() {
+            "has a new version that does not serve yet:"
+        } else {
+            "is partly downloaded: the same pull resumes it,"
         };
         tables::inform(&format!("{name} {state} `pomona model remove --partial {name}` deletes it"));
     }

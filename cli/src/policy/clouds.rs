@@ -76,7 +76,7 @@ fn show(listed: &Clouds) {
         let key = key.as_deref().unwrap_or("(revoked)");
         tables::say(&format!("Key {key}: {spent} of {monthly} spent this month"));
     }
-    let private = Vec::from_iter(listed.private_models.iter().map(ToString::to_string));
+    let private: Vec<_> = listed.private_models.iter().map(ToString::to_string).collect();
     if !private.is_empty() {
         tables::say(&format!("Private: {}", private.join(", ")));
     }
@@ -84,7 +84,7 @@ fn show(listed: &Clouds) {
 
 fn say_unpriced(cloud: &Cloud) {
     let unpriced = cloud.models.iter().flatten().filter(|model| model.input.is_none());
-    let unpriced = Vec::from_iter(unpriced.map(|model| model.model.as_str()));
+    let unpriced: Vec<_> = unpriced.map(|model| model.model.as_str()).collect();
     if !unpriced.is_empty() {
         tables::say(&format!(
             "{} has no prices for {}: their cost is not counted, and only the ceiling of tokens limits them.",

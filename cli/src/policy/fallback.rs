@@ -33,7 +33,7 @@ fn show(shown: &FallbackLists) {
     tables::table(&["CLASS", "IN THIS ORDER"], rows.collect());
     for ListsVersion { version, lists } in &shown.history {
         let lists = lists.iter().map(|(class, targets)| format!("{class}={}", targets.join(",")));
-        let lists = Vec::from_iter(lists).join(" ");
+        let lists = lists.collect::<Vec<_>>().join(" ");
         tables::say(&format!("version {} by {}: {lists}", version.version, version.by));
     }
 }

@@ -144,10 +144,7 @@ fn rules(rules: &[GateRule]) {
 fn watch(config: &Config, json: bool) -> anyhow::Result<()> {
     let closed = admin::events(config, &EVENTS, [], &(), |event| {
         let line = if json { event.json.to_string() } else { event_line(&event.value) };
-        match tables::put(&format!("{line}\n")) {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
-        }
+        if tables::put(&format!("{line}\n")) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     if closed.is_none() {
         bail!(

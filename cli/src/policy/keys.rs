@@ -228,7 +228,7 @@ fn limits_text(terms: &KeyTerms) -> String {
 }
 
 fn joined(items: impl IntoIterator<Item = impl std::fmt::Display>, separator: &str) -> Option<String> {
-    let texts = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
+    let texts: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     (!texts.is_empty()).then(|| texts.join(separator))
 }
 

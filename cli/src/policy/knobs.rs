@@ -42,8 +42,8 @@ pub(crate) fn run(config: &Config, command: &KnobsCommand, json: bool) -> anyhow
 
 /// Says which other limits keep the named knobs below their values.
 fn limit_notes<'a>(config: &Config, names: impl Iterator<Item = &'a String>) -> Vec<String> {
-    let names =
-        Vec::from_iter(names.filter(|name| name.ends_with(".max_slots") || name.ends_with(".prefill_chunk")));
+    let names: Vec<_> =
+        names.filter(|name| name.ends_with(".max_slots") || name.ends_with(".prefill_chunk")).collect();
     if names.is_empty() {
         return Vec::new();
     }
@@ -83,13 +83,14 @@ fn show(config: &Config, shown: &Knobs) {
     let knobs = KnobValues::all(if shown.configured.is_empty() { &agreed_group } else { &shown.configured });
     let cell = |name: &str| {
         let values = knobs.iter().filter(|knob| knob.name == name).flat_map(|knob| &knob.nodes);
-        Vec::from_iter(values.map(|(value, _)| value.to_string())).join(" or ")
+        values.map(|(value, _)| value.to_string()).collect::<Vec<_>>().join(" or ")
     };
 
     let slice_ms = cell("slice_ms");
-    tables::say(&match shown.agreed {
-        true => format!("Version {}, slice_ms {slice_ms}", shown.knobs.version),
-        false => format!("No version yet, slice_ms {slice_ms}"),
+    tables::say(&if shown.agreed {
+        format!("Version {}, slice_ms {slice_ms}", shown.knobs.version)
+    } else {
+        format!("No version yet, slice_ms {slice_ms}")
     });
     let row = |name: &str| {
         let values = Class::ALL.map(|class| cell(&format!("{class}.{name}")));
@@ -118,18 +119,19 @@ fn sources(config: &Config, shown: &Knobs, knobs: &[KnobValues]) -> Vec<String> 
     }
 
     let configured = knobs.iter().filter(|knob| knob.nodes.iter().any(|(value, _)| *value != knob.default));
-    let mut lines = Vec::from_iter(configured.map(|knob| {
-        let source = match variables::variable_of_knob(config, &knob.name) {
-            Some(name) => format!("this machine has it from {name}"),
-            None => format!("from engine.{} or its variable there", knob.name),
-        };
-        format!("{} ({source}; the default is {}).", knob.describe(), knob.default)
-    }));
-    lines.push(match lines.is_empty() {
-        true => "All values are the defaults.".to_owned(),
-        false => {
-            "The other values are the defaults. The first change stores these knobs as a version.".to_owned()
-        }
+    let mut lines: Vec<_> = configured
+        .map(|knob| {
+            let source = match variables::variable_of_knob(config, &knob.name) {
+                Some(name) => format!("this machine has it from {name}"),
+                None => format!("from engine.{} or its variable there", knob.name),
+            };
+            format!("{} ({source}; the default is {}).", knob.describe(), knob.default)
+        })
+        .collect();
+    lines.push(if lines.is_empty() {
+        "All values are the defaults.".to_owned()
+    } else {
+        "The other values are the defaults. The first change stores these knobs as a version.".to_owned()
     });
     lines
 }

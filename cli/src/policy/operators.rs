@@ -46,9 +46,10 @@ pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> any
             (reply.json, describe(&reply.value))
         }
     };
-    match json {
-        true => tables::print_json(&response),
-        false => tables::say(&message),
+    if json {
+        tables::print_json(&response)
+    } else {
+        tables::say(&message)
     }
     departure.report();
     Ok(())
@@ -104,7 +105,7 @@ mod tests {
         // A node answers `OWN_STATUS` itself.
         let refused = pomona_admin::routes()
             .filter(|route| !Role::Operator.allows(route.access) && route.path != OWN_STATUS.route.path);
-        let commands = Vec::from_iter(refused.filter_map(|route| route.path.rsplit('/').next()));
+        let commands: Vec<_> = refused.filter_map(|route| route.path.rsplit('/').next()).collect();
         assert!(!commands.is_empty());
         for command in commands {
             let named = format!("`pomona {command}`");

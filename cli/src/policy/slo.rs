@@ -34,7 +34,7 @@ fn show(ServiceLevels { slos, history }: &ServiceLevels) {
         let values = columns.iter().map(|column| column[at].to_string());
         std::iter::once(name.to_owned()).chain(values).collect()
     };
-    let header = Vec::from_iter(std::iter::once("SERVICE LEVEL").chain(Class::ALL.map(Class::as_str)));
+    let header: Vec<_> = std::iter::once("SERVICE LEVEL").chain(Class::ALL.map(Class::as_str)).collect();
     tables::table(&header, SLO_NAMES.into_iter().enumerate().map(row).collect());
 
     if Class::ALL.into_iter().any(|class| slos.class(class).follows_prefill_speed(class)) {

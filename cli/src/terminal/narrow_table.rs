@@ -19,7 +19,7 @@ struct Extent {
 /// The first row is the header. `None` if the table fits as it is.
 pub(super) fn wrapped(rows: &[Vec<String>], terminal_width: usize) -> Option<String> {
     let count = rows.iter().map(Vec::len).max()?;
-    let extents = Vec::from_iter((0..count).map(|nth| extent(rows, nth)));
+    let extents: Vec<_> = (0..count).map(|nth| extent(rows, nth)).collect();
     let room = terminal_width.saturating_sub(count * PADDING);
     if extents.iter().map(|extent| extent.longest_line).sum::<usize>() <= room {
         return None;
@@ -28,7 +28,7 @@ pub(super) fn wrapped(rows: &[Vec<String>], terminal_width: usize) -> Option<Str
     let widths = column_widths(&extents, room);
     let right_edge = terminal_width.max(widths.iter().sum::<usize>() + count * PADDING);
     let lines = rows.iter().flat_map(|row| row_lines(row, &widths, right_edge));
-    Some(Vec::from_iter(lines).join("\n"))
+    Some(lines.collect::<Vec<_>>().join("\n"))
 }
 
 fn extent(rows: &[Vec<String>], column: usize) -> Extent {
@@ -42,7 +42,7 @@ fn extent(rows: &[Vec<String>], column: usize) -> Extent {
 /// Gives each column its longest word if the others stay readable, and what is left to the narrowest ones.
 fn column_widths(extents: &[Extent], room: usize) -> Vec<usize> {
     let readable = |extent: &Extent| extent.longest_word.max(extent.longest_line.min(MIN_TEXT_WIDTH));
-    let mut widths = Vec::from_iter(extents.iter().map(readable));
+    let mut widths: Vec<_> = extents.iter().map(readable).collect();
     if widths.iter().sum::<usize>() > room {
         widths = extents.iter().map(|extent| extent.longest_word.min(SHORT_WORD_WIDTH)).collect();
     }
@@ -58,7 +58,7 @@ fn column_widths(extents: &[Extent], room: usize) -> Vec<usize> {
 
 /// A word that is wider than its column runs over, and the cells after it continue below, as in `df`.
 fn row_lines(row: &[String], widths: &[usize], right_edge: usize) -> Vec<String> {
-    let cells = Vec::from_iter(row.iter().zip(widths).map(|(cell, width)| cell_lines(cell, *width)));
+    let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| cell_lines(cell, *width)).collect();
     let height = cells.iter().map(Vec::len).fold(1, usize::max);
 
     let mut lines = Vec::new();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     fn sorted_words(text: &str) -> Vec<&str> {
-        let mut words = Vec::from_iter(text.split_whitespace());
+        let mut words: Vec<_> = text.split_whitespace().collect();
         words.sort_unstable();
         words
     }

@@ -58,10 +58,7 @@ impl Progress {
 
     fn above_bars<T>(&self, write: impl FnOnce() -> T) -> T {
         // indicatif panics if it cannot clear its bars, as on a terminal that was closed.
-        match io::stderr().is_terminal() {
-            true => self.0.suspend(write),
-            false => write(),
-        }
+        if io::stderr().is_terminal() { self.0.suspend(write) } else { write() }
     }
 
     /// Bars for models that a node loads.

@@ -100,7 +100,7 @@ impl Screen {
         rows.insert(0, columns.iter().map(|(heading, _)| (*heading).to_owned()).collect());
         let padded =
             |(cell, room): (&String, &usize)| format!(" {cell}{}", " ".repeat(room - 1 - width(cell)));
-        let line = |row: &Vec<String>| String::from_iter(row.iter().zip(&widths).map(padded));
+        let line = |row: &Vec<String>| row.iter().zip(&widths).map(padded).collect::<String>();
         rows.iter().map(|row| line(row).trim_end().to_owned()).collect()
     }
 }

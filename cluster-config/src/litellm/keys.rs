@@ -35,10 +35,7 @@ impl Import<'_> {
         if let Some(variable) = self.variables.get(key) {
             return variable.clone();
         }
-        let letter = |c: char| match c.is_ascii_alphanumeric() {
-            true => c.to_ascii_uppercase(),
-            false => '_',
-        };
+        let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         let own = || format!("{}_API_KEY", hint.chars().map(letter).collect::<String>());
         let plain = usual.map_or_else(own, str::to_owned);
         let is_taken = |name: &String| self.variables.values().any(|taken| taken == name);

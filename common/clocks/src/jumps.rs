@@ -113,7 +113,7 @@ impl JumpWatch {
     /// What the next process needs: a line for each former setting, then the current one.
     pub(crate) fn record(&self) -> String {
         let line = |former: &Former| format!("{} {}\n", former.booted_s, former.until_s);
-        let mut text = String::from_iter(self.former.iter().map(line));
+        let mut text: String = self.former.iter().map(line).collect();
         text.extend(self.recorded_s.map(|booted_s| format!("{booted_s}\n")));
         text
     }

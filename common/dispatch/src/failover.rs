@@ -332,10 +332,8 @@ async fn find_replacement<T: Targets>(
     };
     let deadline = Instant::now() + timeout;
     // A job sets such a line aside itself. Here it would keep the job's other lines from the smaller nodes.
-    let room_deadline = match failover.rest().hints.is_job_line {
-        true => Instant::now() + FAILOVER_TIMEOUT,
-        false => deadline,
-    };
+    let room_deadline =
+        if failover.rest().hints.is_job_line { Instant::now() + FAILOVER_TIMEOUT } else { deadline };
     let attempt = || async {
         let selected = targets.select(failover.rest(), failover.failed()).await;
         selected.map_err(|failure| match failure {

@@ -19,9 +19,10 @@ pub fn keyword_call(tools: &[(String, &Value)], end: &str) -> String {
         };
         let mut rules = String::new();
         for (j, (name, property)) in properties.iter().enumerate() {
-            let skipped = match required[j] || j + 1 == properties.len() {
-                true => String::new(),
-                false => format!(" | from_{i}_{}", j + 1),
+            let skipped = if required[j] || j + 1 == properties.len() {
+                String::new()
+            } else {
+                format!(" | from_{i}_{}", j + 1)
             };
             let value = Schema { schema: &standalone(property, schema), is_lenient: true };
             rules.push_str(&format!(

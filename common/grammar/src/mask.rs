@@ -94,10 +94,7 @@ impl Constraint {
         let mask = self.matcher.compute_mask();
         let mask = mask.map_err(|error| GrammarError::grammar(&error.to_string()))?;
         let can_end = mask.is_allowed(self.end);
-        let stops: Vec<(u32, f32)> = match can_end {
-            true => self.logits_of_stops(logits),
-            false => Vec::new(),
-        };
+        let stops: Vec<(u32, f32)> = if can_end { self.logits_of_stops(logits) } else { Vec::new() };
         forbid(logits, &mask);
         for (token, logit) in stops {
             logits[token as usize] = logit;

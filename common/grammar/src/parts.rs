@@ -8,10 +8,8 @@ const ANY: &str = "/(?s:.*)/";
 
 /// An answer in the form of `source`, which the model may reason before, between tags. `is_open`: it reasons already.
 pub fn after_reasoning(source: &str, [open, close]: [&str; 2], is_open: bool) -> String {
-    let (optional, open) = match is_open {
-        true => ("", String::new()),
-        false => ("?", format!("/\\s*/ {}", quoted(open))),
-    };
+    let (optional, open) =
+        if is_open { ("", String::new()) } else { ("?", format!("/\\s*/ {}", quoted(open))) };
     format!(
         "start: reasoning{optional} answer\nreasoning: thoughts /[ \\n]{{0,2}}/\nthoughts[lazy]: {open} {ANY} {}\n{}",
         quoted(close),

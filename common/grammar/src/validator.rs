@@ -39,9 +39,10 @@ pub fn needs_validation(schema: &Value) -> bool {
 pub fn check_validation(schema: &Value) -> Result<(), GrammarError> {
     let fuel = Fuel::full();
     compile(schema, &fuel)?;
-    match fuel.0.load(Ordering::Relaxed) < MAX_STEPS / 2 {
-        true => Err(refused(&format!("it has more than {} subschemas", MAX_STEPS / 2 / COMPILE_STEPS))),
-        false => Ok(()),
+    if fuel.0.load(Ordering::Relaxed) < MAX_STEPS / 2 {
+        Err(refused(&format!("it has more than {} subschemas", MAX_STEPS / 2 / COMPILE_STEPS)))
+    } else {
+        Ok(())
     }
 }
 

@@ -356,7 +356,7 @@ fn validation_is_bounded_in_stack_and_time() {
     let doubling = json!({ "allOf": [list, list], "uniqueItems": true });
     assert_eq!(validate(&doubling, &nested(120)), Ok(()));
 
-    let alternatives = Vec::from_iter((0..1000).map(|number| json!({ "const": number })));
+    let alternatives: Vec<_> = (0..1000).map(|number| json!({ "const": number })).collect();
     let wide = json!({ "items": { "oneOf": alternatives } });
     assert_eq!(validate(&wide, "[1, 999]"), Ok(()));
     let refused = validate(&wide, &json!(vec![999; 2000]).to_string()).unwrap_err().to_string();
@@ -398,7 +398,7 @@ fn maximally_nested_schemas_compile() {
 fn every_price_in_cents_is_a_multiple_of_a_cent() {
     let price = json!({ "type": "number", "multipleOf": 0.01 });
     let schema = json!({ "type": "array", "items": price, "uniqueItems": true });
-    let prices = Vec::from_iter((1..=10_000).map(|cents| format!("{}.{:02}", cents / 100, cents % 100)));
+    let prices: Vec<_> = (1..=10_000).map(|cents| format!("{}.{:02}", cents / 100, cents % 100)).collect();
     validate(&schema, &format!("[{}]", prices.join(", "))).unwrap();
 
     let error = validate(&schema, "[19.99, 19.995]").unwrap_err().to_string();
@@ -407,7 +407,7 @@ fn every_price_in_cents_is_a_multiple_of_a_cent() {
 
 #[test]
 fn alternatives_that_fail_at_once_use_up_the_steps_too() {
-    let alternatives = Vec::from_iter((0..2000).map(|nth| json!({ "const": nth, "maxProperties": 1 })));
+    let alternatives: Vec<_> = (0..2000).map(|nth| json!({ "const": nth, "maxProperties": 1 })).collect();
     let schema = json!({ "type": "array", "items": { "anyOf": alternatives } });
     let answer = |items: usize| json!(vec![1999; items]).to_string();
 
@@ -419,7 +419,7 @@ fn alternatives_that_fail_at_once_use_up_the_steps_too() {
 #[test]
 fn a_wrong_answer_to_alternatives_that_recurse_is_refused_in_bounded_memory() {
     let list = json!({ "type": "array", "items": { "$ref": "#" }, "minItems": 1 });
-    let names = Vec::from_iter((0..2000).map(|number| format!("n{number}")));
+    let names: Vec<_> = (0..2000).map(|number| format!("n{number}")).collect();
     let record = json!({ "type": "object", "required": names, "additionalProperties": { "$ref": "#" } });
     let lists = format!("{}{}", "[".repeat(100), "]".repeat(100));
     let records = format!("{}1{}", r#"{"a":"#.repeat(100), "}".repeat(100));

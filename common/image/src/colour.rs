@@ -4,10 +4,7 @@ use image::ColorType;
 
 pub(crate) fn into_rgb(samples: Vec<u8>, colour: ColorType) -> Vec<u8> {
     let channels = colour.channel_count();
-    let samples = match colour.bytes_per_pixel() > channels {
-        true => narrow(samples),
-        false => samples,
-    };
+    let samples = if colour.bytes_per_pixel() > channels { narrow(samples) } else { samples };
     match channels {
         1 => map_pixels(&samples, |[grey]: [u8; 1]| [grey; 3]),
         2 => map_pixels(&samples, |[grey, alpha]: [u8; 2]| [on_white(grey, alpha); 3]),

@@ -38,10 +38,7 @@ pub(crate) fn webp_is_whole(file: &[u8], canvas: ImageSize) -> bool {
             return false;
         }
         at += CHUNK_HEADER_BYTES;
-        at += match rest.starts_with(b"ANMF") {
-            true => FRAME_HEADER_BYTES,
-            false => payload.len().next_multiple_of(2),
-        };
+        at += if rest.starts_with(b"ANMF") { FRAME_HEADER_BYTES } else { payload.len().next_multiple_of(2) };
     }
     true
 }

@@ -47,10 +47,7 @@ fn for_tower(decoded: Decoded, family: VisionFamily, resized: ImageSize) -> Opti
         return Some(vec![whole]);
     };
     let tile = ImageSize { width: tile_side, height: tile_side };
-    let mut tiles = match whole.size == tile {
-        true => Vec::new(),
-        false => whole.tiles(tile_side.max(1)),
-    };
+    let mut tiles = if whole.size == tile { Vec::new() } else { whole.tiles(tile_side.max(1)) };
     tiles.push(whole.resize(tile, filter)?);
     Some(tiles)
 }

@@ -71,7 +71,7 @@ impl Losses {
             return Ok(());
         }
         let lines = self.by_day().into_iter();
-        let lines = Vec::from_iter(lines.map(|(day_s, count)| format!("{day_s} {count}\n"))).concat();
+        let lines = lines.map(|(day_s, count)| format!("{day_s} {count}\n")).collect::<Vec<_>>().concat();
         let mut options = OpenOptions::new();
         let file = options.create(true).write(true).truncate(false).mode(0o600).open(&self.path);
         file.and_then(|file| file.write_all_at(format!("{lines:FILE_BYTES$}").as_bytes(), 0))

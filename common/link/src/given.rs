@@ -68,7 +68,7 @@ impl GivenAddresses {
             return Ok(());
         }
         let unnamed = stored.iter().filter(|address| !named.contains(address));
-        self.write(&Vec::from_iter(unnamed.copied().map(HostPort::from)))
+        self.write(&unnamed.copied().map(HostPort::from).collect::<Vec<_>>())
     }
 
     /// Calls `learn` with the resolved addresses of `configured` and of the file whenever they change. Never returns.
@@ -113,9 +113,10 @@ impl GivenAddresses {
 
     /// Beside the credentials, so that it is backed up and deleted with them.
     fn path(&self) -> PathBuf {
-        match self.state.has_coordinator() {
-            true => self.state.authority().join(FILE),
-            false => self.state.membership().join(FILE),
+        if self.state.has_coordinator() {
+            self.state.authority().join(FILE)
+        } else {
+            self.state.membership().join(FILE)
         }
     }
 }

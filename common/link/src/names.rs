@@ -42,10 +42,7 @@ impl Names {
 
     /// Names to look up now. Each is pending until [`Names::looked_up`], so a slow resolver gets one lookup per name.
     pub(crate) fn due(&mut self, is_connected: bool, now: Duration) -> Vec<HostPort> {
-        let interval = match is_connected {
-            true => LOOKUP_INTERVAL_CONNECTED,
-            false => LOOKUP_INTERVAL_DISCONNECTED,
-        };
+        let interval = if is_connected { LOOKUP_INTERVAL_CONNECTED } else { LOOKUP_INTERVAL_DISCONNECTED };
         let mut due = Vec::new();
         for (name, state) in &mut self.0 {
             let is_old = state.looked_up.is_none_or(|at| now >= at + interval);
@@ -74,7 +71,7 @@ impl Names {
 
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let all = self.0.values().flat_map(|name| name.addresses.iter().copied());
-        BTreeSet::from_iter(all).into_iter().take(MAX_ADDRESSES).collect()
+        all.collect::<BTreeSet<_>>().into_iter().take(MAX_ADDRESSES).collect()
     }
 }
 
@@ -106,7 +103,7 @@ pub(crate) fn look_up(name: HostPort, reply: impl FnOnce(Lookup) + Send + 'stati
 
 fn system_lookup(name: &HostPort) -> Lookup {
     // Sorted, with IPv4 first: coordinators listen there by default.
-    let found = BTreeSet::from_iter(name.to_string().to_socket_addrs()?);
+    let found: BTreeSet<_> = name.to_string().to_socket_addrs()?.collect();
     if found.is_empty() {
         return Err(io::Error::other("the name has no address"));
     }

@@ -20,7 +20,7 @@ pub fn named_in(session: &Session) -> Vec<(u64, SocketAddr)> {
 
 fn encode(coordinators: &[(u64, SocketAddr)]) -> String {
     let named = coordinators.iter().map(|(number, address)| format!(" {number}@{address}"));
-    format!("this node follows{}", String::from_iter(named))
+    format!("this node follows{}", named.collect::<String>())
 }
 
 fn decode(detail: &str) -> Vec<(u64, SocketAddr)> {

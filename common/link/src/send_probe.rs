@@ -32,9 +32,10 @@ impl SendError {
 
     fn remedy(&self) -> String {
         if self.may_be_denied() {
-            let condition = match self.address.ip().is_multicast() {
-                true => "this Mac is on a network",
-                false => "that machine is on",
+            let condition = if self.address.ip().is_multicast() {
+                "this Mac is on a network"
+            } else {
+                "that machine is on"
             };
             return format!(
                 "if {condition}, allow the app that started pomona in System Settings > Privacy & Security > Local Network; for a service, `pomona doctor` shows the remedy"

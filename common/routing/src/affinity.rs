@@ -180,9 +180,10 @@ impl Affinity {
         let replicas = holders.replicas.iter().copied().filter(|_| is_guessed);
         let guesses: Vec<NodeId> = standby.into_iter().chain(replicas).collect();
         let known: Vec<NodeId> = known.into_iter().map(|(node, _)| node).collect();
-        let sources = match is_guessed && missing > longest - at_target {
-            true => [guesses, known].concat(),
-            false => [known, guesses].concat(),
+        let sources = if is_guessed && missing > longest - at_target {
+            [guesses, known].concat()
+        } else {
+            [known, guesses].concat()
         };
         let sources = request.hints.kv_source.into_iter().chain(sources);
         sources.filter(|node| *node != target).collect()
@@ -210,9 +211,12 @@ impl Affinity {
         let at_target = target.and_then(|target| stored.get(&target));
         let at_target = at_target.map_or(0, |hit| hit.tokens as usize);
         // Only a recent node is worth asking without more than the target has.
-        let least = |node: &NodeId| match warm.get(node) == stored.get(node) {
-            true => at_target.max(limits::KV_TRANSFER_TOKENS),
-            false => at_target + limits::KV_TRANSFER_TOKENS,
+        let least = |node: &NodeId| {
+            if warm.get(node) == stored.get(node) {
+                at_target.max(limits::KV_TRANSFER_TOKENS)
+            } else {
+                at_target + limits::KV_TRANSFER_TOKENS
+            }
         };
         let mut holders: Vec<(NodeId, usize)> = stored
             .iter()

@@ -345,9 +345,10 @@ impl<P: Copy + Eq> FailoverStream<P> {
         }
         self.has_begun = true;
         // A migration may have been under way when the first ones came.
-        match std::mem::replace(&mut self.has_vectors, true) {
-            true => Next::Wait,
-            false => Next::Pass(GenerationEvent::Vectors(vectors)),
+        if std::mem::replace(&mut self.has_vectors, true) {
+            Next::Wait
+        } else {
+            Next::Pass(GenerationEvent::Vectors(vectors))
         }
     }
 

@@ -52,10 +52,7 @@ impl fmt::Display for NoCopy {
 /// Why a finished turn on a machine of this role is not copied, if so. `is_asked` says whether that machine wants it.
 pub fn refuses_copy(turn: &Request, holder: MachineRole, is_asked: bool) -> Option<NoCopy> {
     let is_chat = !turn.hints.boundaries.is_empty();
-    let least = match is_chat {
-        true => limits::KV_TRANSFER_TOKENS,
-        false => MIN_COMPLETION_TOKENS,
-    };
+    let least = if is_chat { limits::KV_TRANSFER_TOKENS } else { MIN_COMPLETION_TOKENS };
     let is_editor = match turn.class {
         // A header or a key hides which program has asked.
         Class::Interactive => !turn.has_default_class(),

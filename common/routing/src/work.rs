@@ -36,10 +36,8 @@ impl Work {
     /// Time until the last token on a machine that has `cached` tokens of the prompt, and shares its device with
     /// `running` other requests. `None` if a speed that it depends on is not measured.
     pub fn time(self, speed: &ModelSpeed, cached: u32, running: u32) -> Option<Duration> {
-        let prefill = match cached < self.prompt {
-            true => speed.prefill_time(cached..self.prompt)?,
-            false => Duration::ZERO,
-        };
+        let prefill =
+            if cached < self.prompt { speed.prefill_time(cached..self.prompt)? } else { Duration::ZERO };
         let decode = match self.answer {
             0 => Duration::ZERO,
             tokens => speed.decode_time(tokens)?,

@@ -69,7 +69,7 @@ impl DeviceFailure {
     /// The failure that an error of MLX stands for; `None` if the GPU is not at fault.
     pub fn of(message: &str, launch: Option<Launch>) -> Option<Self> {
         let fault = DeviceFault::of(message)?;
-        let line = Vec::from_iter(without_source_line(message).split_whitespace()).join(" ");
+        let line = without_source_line(message).split_whitespace().collect::<Vec<_>>().join(" ");
         Some(Self { fault, message: line.chars().take(MAX_MESSAGE_CHARS).collect(), launch })
     }
 

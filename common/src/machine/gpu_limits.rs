@@ -69,7 +69,7 @@ impl GpuLimits {
 
     /// The refusal of a sequence with so many tokens, if a limit applies to it.
     pub fn refusal_at(&self, model: &ModelName, tokens: u32) -> Option<GpuRefusal> {
-        let exceeded = Vec::from_iter(self.limits_of(model).filter(|limit| limit.tokens <= tokens));
+        let exceeded: Vec<_> = self.limits_of(model).filter(|limit| limit.tokens <= tokens).collect();
         let left_s = exceeded.iter().map(|limit| limit.left_s).max()?;
 
         let is_first = exceeded.iter().all(|limit| limit.is_first);

@@ -64,7 +64,7 @@ impl LaunchLimits {
 impl fmt::Display for LaunchLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limits = self.0.iter().map(|(queries, from_keys)| format!("{queries}:{from_keys}"));
-        f.write_str(&Vec::from_iter(limits).join(","))
+        f.write_str(&limits.collect::<Vec<_>>().join(","))
     }
 }
 

@@ -152,7 +152,7 @@ mod tests {
         for family in FamilySampling::ALL {
             let values = family.values();
             let setting = |(field, _): &(&str, f64)| format!("{field}={}", values.get(field).unwrap());
-            let cell = format!("| `{}` |", Vec::from_iter(family.0.iter().map(setting)).join(" "));
+            let cell = format!("| `{}` |", family.0.iter().map(setting).collect::<Vec<_>>().join(" "));
             assert!(manual.contains(&cell), "{cell}");
         }
     }

@@ -42,7 +42,7 @@ impl SamplingOverrides {
 
     fn to_fields(&self) -> Fields {
         let values = self.models.iter().map(|(model, values)| (model.clone(), values.clone().into()));
-        let mut fields = Fields::from_iter(values);
+        let mut fields: Fields = values.collect();
         for (model, effort) in &self.efforts {
             fields.entry(model.clone()).or_default().insert(Effort::FIELD.to_owned(), effort.to_number());
         }
@@ -80,9 +80,10 @@ struct Json {
 
 impl Serialize for SamplingOverrides {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match serializer.is_human_readable() {
-            true => Json::serialize(self, serializer),
-            false => (self.version, self.to_fields()).serialize(serializer),
+        if serializer.is_human_readable() {
+            Json::serialize(self, serializer)
+        } else {
+            (self.version, self.to_fields()).serialize(serializer)
         }
     }
 }

@@ -98,10 +98,7 @@ pub(super) fn smolvlm(original: ImageSize, tile_side: u32, detail: Detail) -> (u
     };
     let scaled = (f64::from(along) * tile_side * shorter / longer).floor();
     let across = count((scaled / tile_side).ceil(), along);
-    match width >= height {
-        true => (across, along),
-        false => (along, across),
-    }
+    if width >= height { (across, along) } else { (along, across) }
 }
 
 /// Height and width, at least 1.

@@ -160,9 +160,10 @@ impl Adapter {
             CallFormat::Recipients => effort::as_strength(input.variables),
             _ => effort::nearest(input.variables, has_channels, takes),
         };
-        let (mut messages, tools) = match self.knows_tools {
-            true => (input.messages.to_vec(), input.tools),
-            false => (as_text::with_definitions(input.messages, input.tools), &[][..]),
+        let (mut messages, tools) = if self.knows_tools {
+            (input.messages.to_vec(), input.tools)
+        } else {
+            (as_text::with_definitions(input.messages, input.tools), &[][..])
         };
         if has_channels {
             messages.iter_mut().for_each(turns::for_channels);
@@ -226,9 +227,12 @@ impl Adapter {
         takes_parts: impl Fn(&Message) -> bool,
         fuel: u64,
     ) -> Result<String, TemplateError> {
-        let turns = input.messages.iter().map(|message| match takes_parts(message) {
-            true => Turn::of_images(message, self.needs_parts),
-            false => Turn::of_text(message, self.needs_parts),
+        let turns = input.messages.iter().map(|message| {
+            if takes_parts(message) {
+                Turn::of_images(message, self.needs_parts)
+            } else {
+                Turn::of_text(message, self.needs_parts)
+            }
         });
         let turns: Vec<Turn<'_>> = turns.collect();
         let context = Context {

@@ -168,9 +168,10 @@ fn state_after_channel(header: &str, tools: &Arc<[Value]>) -> State {
         return State::Call(Box::new(CallReader::of_arguments(tools.clone(), name)));
     }
     let channel = header.split_once(CHANNEL).map_or("", |(_, rest)| rest);
-    match recipient.is_none() && channel.trim_start().starts_with("analysis") {
-        true => State::Reasoning,
-        false => State::Text,
+    if recipient.is_none() && channel.trim_start().starts_with("analysis") {
+        State::Reasoning
+    } else {
+        State::Text
     }
 }
 

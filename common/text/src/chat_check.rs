@@ -34,9 +34,10 @@ impl ChatCheck {
                 grammar: None,
             };
             let rendered = template.as_ref().map_err(Clone::clone)?.render(&conversation)?;
-            match rendered.text.contains(QUESTION) {
-                true => Ok(()),
-                false => Err(TemplateError::Broken("it leaves out the user's message".to_owned())),
+            if rendered.text.contains(QUESTION) {
+                Ok(())
+            } else {
+                Err(TemplateError::Broken("it leaves out the user's message".to_owned()))
             }
         }))
     }

@@ -39,9 +39,12 @@ pub(crate) fn encode(
     truncate: bool,
 ) -> Result<InputTokens, InputError> {
     let refused = |error: tokenizers::Error| InputError::Tokenizer(error.to_string());
-    let tokenise = |text: &str| match spec.lowercase {
-        true => tokenizer.encode_fast(text.to_lowercase(), false),
-        false => tokenizer.encode_fast(text, false),
+    let tokenise = |text: &str| {
+        if spec.lowercase {
+            tokenizer.encode_fast(text.to_lowercase(), false)
+        } else {
+            tokenizer.encode_fast(text, false)
+        }
     };
     let first = tokenise(&[spec.prefix.as_str(), first].concat()).map_err(refused)?;
     let second = second.map(tokenise).transpose().map_err(refused)?;

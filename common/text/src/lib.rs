@@ -318,13 +318,12 @@ mod tests {
 
     /// Letters, and `<s>` before each text if the file says so.
     fn tokenizer_json(adds_bos: bool) -> Vec<u8> {
-        let post_processor = match adds_bos {
-            true => {
-                r#"{"type":"TemplateProcessing","single":[{"SpecialToken":{"id":"<s>","type_id":0}},{"Sequence":{"id":"A","type_id":0}}],
+        let post_processor = if adds_bos {
+            r#"{"type":"TemplateProcessing","single":[{"SpecialToken":{"id":"<s>","type_id":0}},{"Sequence":{"id":"A","type_id":0}}],
                 "pair":[{"Sequence":{"id":"A","type_id":0}},{"Sequence":{"id":"B","type_id":0}}],
                 "special_tokens":{"<s>":{"id":"<s>","ids":[0],"tokens":["<s>"]}}}"#
-            }
-            false => "null",
+        } else {
+            "null"
         };
         format!(
             r#"{{"version":"1.0","truncation":null,"padding":null,"normalizer":null,"pre_tokenizer":null,"decoder":null,

@@ -154,7 +154,7 @@ mod tests {
             let ids = cl100k_base_singleton().encode_ordinary(text);
             assert!(model.are_openai_ids(&[ids]), "{text}");
             let long = cl100k_base_singleton().encode_ordinary(&text.repeat(300));
-            let chunks = Vec::from_iter(long.chunks(101).map(<[u32]>::to_vec));
+            let chunks: Vec<_> = long.chunks(101).map(<[u32]>::to_vec).collect();
             assert!(model.are_openai_ids(&chunks), "{text}");
         }
     }

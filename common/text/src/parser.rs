@@ -32,10 +32,8 @@ impl AnswerParser {
         };
         if !tools.is_empty() {
             parser.reasoning_calls = tags.map(|_| ReasoningCalls::new(tools.clone()));
-            let mut calls = match start.is_typed {
-                true => CallReader::beside_typed_answer(tools),
-                false => CallReader::new(tools),
-            };
+            let mut calls =
+                if start.is_typed { CallReader::beside_typed_answer(tools) } else { CallReader::new(tools) };
             calls.push(&start.opening, &mut Vec::new());
             parser.calls = Some(calls);
         }

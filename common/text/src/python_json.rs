@@ -72,10 +72,7 @@ impl Style {
                 out.push_str(after_key);
             }
             self.write(out, item, depth + 1);
-            match nth + 1 < count {
-                true => out.push_str(after_item),
-                false => new_line(out, depth),
-            }
+            if nth + 1 < count { out.push_str(after_item) } else { new_line(out, depth) }
         }
         out.push(close);
     }

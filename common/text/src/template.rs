@@ -133,9 +133,10 @@ impl Template {
             is_reasoning: is_reasoning || self.opens_reasoning(continued),
         };
         // An answer that is continued is a text, whose opening comes before it.
-        match start.is_call {
-            true => text.extend([continued, &start.opening]),
-            false => text.extend([&start.opening, continued]),
+        if start.is_call {
+            text.extend([continued, &start.opening])
+        } else {
+            text.extend([&start.opening, continued])
         }
         let forbids_calls = conversation.callable_tools().is_empty() && conversation.forbids_a_tool();
         let forbidden_tokens = if forbids_calls { self.opening_tokens.clone() } else { Vec::new() };

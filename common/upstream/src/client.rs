@@ -157,9 +157,8 @@ impl Client {
         let now = self.0.began.elapsed();
         let mut breaker = self.0.breaker();
         let asked = breaker.asked_for_it();
-        let is_trial = breaker.admit(now).map_err(|left| match asked {
-            true => UpstreamError::Overloaded(left),
-            false => UpstreamError::CircuitOpen(left),
+        let is_trial = breaker.admit(now).map_err(|left| {
+            if asked { UpstreamError::Overloaded(left) } else { UpstreamError::CircuitOpen(left) }
         })?;
         drop(breaker);
         let mut turn =

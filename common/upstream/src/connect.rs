@@ -54,12 +54,11 @@ impl Connector {
     ) -> Result<Self, String> {
         let invalid = |error: &dyn Error| format!("{address}: {error}");
         let origin: Uri = address.to_string().parse().map_err(|error| invalid(&error))?;
-        let tls = match address.tls {
-            true => {
-                let name = ServerName::try_from(address.host.clone()).map_err(|error| invalid(&error))?;
-                Some((tls_connector(authorities)?, name))
-            }
-            false => None,
+        let tls = if address.tls {
+            let name = ServerName::try_from(address.host.clone()).map_err(|error| invalid(&error))?;
+            Some((tls_connector(authorities)?, name))
+        } else {
+            None
         };
         let proxy = proxy.select(address, &origin)?;
         Ok(Self { origin, tls, proxy })

@@ -111,7 +111,7 @@ fn unknown_facts_and_unknown_parts_of_facts_are_skipped() -> Outcome {
 
     // From 16 fields on, a map has another marker.
     let unknown = (0..20).flat_map(|number| [string(&format!("fact_{number}")), vec![NIL]].concat());
-    let many = [&body[..3], &[0xde, 0, 20 + (body[3] - EMPTY_MAP)], &Vec::from_iter(unknown), &body[4..]];
+    let many = [&body[..3], &[0xde, 0, 20 + (body[3] - EMPTY_MAP)], &unknown.collect::<Vec<_>>(), &body[4..]];
     assert_eq!(facts_of(&many.concat())?, facts()?);
     Ok(())
 }

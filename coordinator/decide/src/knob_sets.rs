@@ -59,8 +59,8 @@ pub struct KnobValues {
 impl KnobValues {
     pub fn all(groups: &[KnobGroup]) -> Vec<Self> {
         let defaults = KnobSet::default().values().into_iter();
-        let mut knobs =
-            Vec::from_iter(defaults.map(|(name, default)| Self { name, default, nodes: Vec::new() }));
+        let mut knobs: Vec<_> =
+            defaults.map(|(name, default)| Self { name, default, nodes: Vec::new() }).collect();
         for group in groups {
             for (knob, (_, value)) in knobs.iter_mut().zip(group.knobs.values()) {
                 match knob.nodes.iter_mut().find(|(known, _)| *known == value) {
@@ -76,7 +76,7 @@ impl KnobValues {
     /// As in "batch.window_ms is 80 on laptop, and 50 on mini".
     pub fn describe(&self) -> String {
         let parts = self.nodes.iter().map(|(value, nodes)| format!("{value} on {}", few_names(nodes)));
-        format!("{} is {}", self.name, Vec::from_iter(parts).join(", and "))
+        format!("{} is {}", self.name, parts.collect::<Vec<_>>().join(", and "))
     }
 }
 
@@ -98,11 +98,11 @@ pub fn starting_set(groups: &[KnobGroup], is_changed: impl Fn(&str) -> bool) -> 
         return Ok(groups.first().map(|group| group.knobs.clone()).unwrap_or_default());
     }
 
-    let differences = Vec::from_iter(differing.iter().map(KnobValues::describe)).join("; ");
+    let differences = differing.iter().map(KnobValues::describe).collect::<Vec<_>>().join("; ");
     let kept = differing.iter().map(|knob| format!("{}={}", knob.name, knob.nodes[0].0));
     Err(format!(
         "the machines have different knobs: {differences}. First give all the same, as with `pomona knobs set {}`",
-        Vec::from_iter(kept).join(" ")
+        kept.collect::<Vec<_>>().join(" ")
     ))
 }
 
@@ -199,7 +199,7 @@ mod tests {
             ConfiguredKnobs { name: String::new(), set, protocol }
         };
         let slots = |nodes: &[ConfiguredKnobs]| {
-            Vec::from_iter(group_by_knobs(nodes).into_iter().map(|group| group.knobs.batch.max_slots))
+            group_by_knobs(nodes).into_iter().map(|group| group.knobs.batch.max_slots).collect::<Vec<_>>()
         };
 
         assert_eq!(slots(&[]), [32]);
@@ -216,7 +216,7 @@ mod tests {
             set: knobs(*window_ms),
             protocol: FULL_TILES_SINCE,
         };
-        group_by_knobs(&Vec::from_iter(windows_ms.iter().map(node)))
+        group_by_knobs(&windows_ms.iter().map(node).collect::<Vec<_>>())
     }
 
     #[test]
@@ -236,7 +236,7 @@ mod tests {
         let mixed = groups(&[("a", 50), ("b", 80), ("c", 120)]);
         for (changed_ms, expected) in [(200, vec![80, 120]), (80, vec![120])] {
             let stored = sets_to_store(&mixed, &knobs(changed_ms));
-            assert_eq!(Vec::from_iter(stored.iter().map(|group| group.knobs.batch.window_ms)), expected);
+            assert_eq!(stored.iter().map(|group| group.knobs.batch.window_ms).collect::<Vec<_>>(), expected);
         }
     }
 }

@@ -257,7 +257,8 @@ impl<'a> Planning<'a> {
         if missing == 0 {
             return;
         }
-        let able = Vec::from_iter(self.sites.keys().copied().filter(|id| self.can_load(*id, model, policy)));
+        let able: Vec<_> =
+            self.sites.keys().copied().filter(|id| self.can_load(*id, model, policy)).collect();
         let mut candidates = self.serving_team(&able);
         if candidates.is_empty() && staying.is_empty() {
             // Fall back to nodes that serve only their owners, so that at least they can use the model.

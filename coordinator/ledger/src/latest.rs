@@ -26,7 +26,7 @@ impl Latest {
 
     /// The oldest first. `sender` is the name of a record's sender, never what its own text claims.
     pub(crate) fn records(&self, name_of: impl Fn(IngressId) -> Option<String>) -> Vec<Value> {
-        let lines = BTreeMap::from_iter(self.0.iter().flatten());
+        let lines: BTreeMap<_, _> = self.0.iter().flatten().collect();
         let records = lines.into_iter().filter_map(|((_, line), sender)| {
             let mut record: Map<String, Value> = serde_json::from_str(line).ok()?;
             record.remove("sender");

@@ -258,7 +258,8 @@ mod tests {
         let ledger = ledger_with(root.path(), times.map(|at_s| record(at_s, "interactive", 100)));
         let steps = Steps::new(since_s + 7, 1800, since_s + 3700).unwrap();
         let UsageSeries { total, buckets, .. } = SeriesIndex::default().series(&ledger, steps).unwrap();
-        let requests = Vec::from_iter(buckets.iter().map(|bucket| (bucket.at_s - since_s, bucket.requests)));
+        let requests: Vec<_> =
+            buckets.iter().map(|bucket| (bucket.at_s - since_s, bucket.requests)).collect();
         assert_eq!(requests, [(0, 2), (1800, 0), (3600, 1)]);
         assert_eq!((total.prompt_tokens, total.cached_tokens, total.completion_tokens), (30, 12, 15));
         assert_eq!((buckets[1].ttft_p50_ms, total.joules), (None, None));

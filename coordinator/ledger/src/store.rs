@@ -219,8 +219,8 @@ impl Ledger {
         let records = valid_records(lines, true);
         // No journal keeps them for a later attempt.
         if !self.check_room()? {
-            let days = BTreeSet::from_iter(records.iter().map(|record| record.at_s - record.at_s % DAY_S));
-            self.add_facts(&Vec::from_iter(days.into_iter().map(|day_s| Fact::Full { day_s })))?;
+            let days: BTreeSet<_> = records.iter().map(|record| record.at_s - record.at_s % DAY_S).collect();
+            self.add_facts(&days.into_iter().map(|day_s| Fact::Full { day_s }).collect::<Vec<_>>())?;
         }
 
         if let Some(sender) = sender {
@@ -237,8 +237,8 @@ impl Ledger {
         self.add_by_month(Book::Senders, lines)?;
 
         // Otherwise only the next summary would name the sender of the latest records.
-        let keyless =
-            Vec::from_iter(records.iter().filter(|record| !record.has_key).map(|record| &record.text));
+        let keyless: Vec<_> =
+            records.iter().filter(|record| !record.has_key).map(|record| &record.text).collect();
         self.note_latest(&keyless, Some(sender));
         Ok(())
     }
@@ -365,15 +365,19 @@ impl Ledger {
 
     /// Returns the setups of all tickets, after adding those of `present` whose tickets have none.
     pub fn complete_ticket_setups(&self, mut present: Vec<TicketSetup>) -> io::Result<Vec<TicketSetup>> {
-        let stored = Vec::from_iter(self.facts()?.into_iter().filter_map(|fact| match fact {
-            Fact::Ticket(setup) => Some(*setup),
-            _ => None,
-        }));
+        let stored: Vec<_> = self
+            .facts()?
+            .into_iter()
+            .filter_map(|fact| match fact {
+                Fact::Ticket(setup) => Some(*setup),
+                _ => None,
+            })
+            .collect();
 
         present
             .retain(|new| stored.iter().all(|old| (old.number, old.opened_s) != (new.number, new.opened_s)));
         if !present.is_empty() {
-            self.add_facts(&Vec::from_iter(present.iter().cloned().map(Box::new).map(Fact::Ticket)))?;
+            self.add_facts(&present.iter().cloned().map(Box::new).map(Fact::Ticket).collect::<Vec<_>>())?;
         }
         Ok([stored, present].concat())
     }

@@ -175,7 +175,7 @@ fn key_name(names: &BTreeMap<KeyId, String>, id: KeyId) -> String {
 
 /// A new machine may have the name of a removed one.
 fn sender_rows(groups: BTreeMap<Option<IngressId>, Accumulator>, context: &Context) -> Vec<Totals> {
-    let names = Vec::from_iter(groups.keys().flatten().filter_map(|sender| context.name_of(*sender)));
+    let names: Vec<_> = groups.keys().flatten().filter_map(|sender| context.name_of(*sender)).collect();
     let is_unique = |name: &str| name != UNKNOWN && names.iter().filter(|other| *other == name).count() == 1;
     rows(groups, |sender| {
         let Some(sender) = *sender else {

@@ -98,7 +98,7 @@ proptest! {
         gather(&ledgers[0], &endpoint);
         copy(&ledgers[1], &ledgers[0]);
         let Summary { total, senders, .. } = december(&ledgers[0]);
-        let senders = Vec::from_iter(senders.into_iter().map(|row| (row.name, row.requests)));
+        let senders: Vec<_> = senders.into_iter().map(|row| (row.name, row.requests)).collect();
         prop_assert_eq!(senders, Vec::from_iter((written > 0).then(|| (NODE.short(), written))));
         prop_assert_eq!((total.requests, total.tokens.completion), (written, (1..=written).sum()));
     }

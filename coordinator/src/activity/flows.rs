@@ -103,8 +103,8 @@ pub(crate) fn merge(dispatched: &[Dispatched], mut reported: BTreeMap<(NodeId, C
         *sum = sum.saturating_add(local);
     }
     let running = sums.into_iter().filter(|(_, requests)| *requests > 0);
-    let mut flows =
-        Vec::from_iter(running.map(|((from, to, class), requests)| Flow { from, to, class, requests }));
+    let mut flows: Vec<_> =
+        running.map(|((from, to, class), requests)| Flow { from, to, class, requests }).collect();
     flows.sort_by_key(|flow| Reverse(flow.requests));
     flows.truncate(MAX_FLOWS);
     flows

@@ -56,9 +56,10 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
     let data = BatchData::of(&state, |other| other == owner);
     let would_lose = is_move && heir.is_some() && !data.is_empty() && state.coordinators.len() > 1;
     // First, because a removed coordinator can neither write nor call the others.
-    let handover = match is_move && state.coordinators.contains_key(&number) && state.coordinators.len() > 1 {
-        true => Some(hand_over(&admin, listed(replica, &admin.peers), heir).await),
-        false => None,
+    let handover = if is_move && state.coordinators.contains_key(&number) && state.coordinators.len() > 1 {
+        Some(hand_over(&admin, listed(replica, &admin.peers), heir).await)
+    } else {
+        None
     };
     // An older coordinator makes the leader refuse it. Other refusals apply to `RemoveCoordinator` too.
     let retired = write(&admin, Command::RetireCoordinator { number, heir }).await;
@@ -83,10 +84,7 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
         await_end_as_member(replica, number).await;
     }
 
-    let (kept, deleted) = match is_kept {
-        true => (data, BatchData::default()),
-        false => (BatchData::default(), data),
-    };
+    let (kept, deleted) = if is_kept { (data, BatchData::default()) } else { (BatchData::default(), data) };
     let removal = Removal { changed, deleted, kept };
     Ok(Retirement { removal, handover })
 }
@@ -108,10 +106,7 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
         .map(|(number, record)| {
             let this = *number == replica.number();
             let round_trip = peers.session(*number).map(|session| session.round_trip());
-            let stopped = match this {
-                true => replica.stopped(),
-                false => replica.stopped_peer(*number),
-            };
+            let stopped = if this { replica.stopped() } else { replica.stopped_peer(*number) };
             let removal = peers.removal_of(*number);
             CoordinatorStatus {
                 number: *number,

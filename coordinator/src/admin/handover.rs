@@ -95,7 +95,7 @@ mod tests {
             one(4, false, false, true),
             one(5, false, true, true),
         ];
-        let order = Vec::from_iter(successors(all).iter().map(|one| one.number));
+        let order: Vec<_> = successors(all).iter().map(|one| one.number).collect();
         assert_eq!(order, [5, 4, 2]);
     }
 }

@@ -275,7 +275,7 @@ mod tests {
         let run = |terms: &mut KeyTerms, change: &str| {
             let missing =
                 apply_checked(serde_json::from_str(change).unwrap(), terms, &catalogue, &Aliases::default());
-            missing.map(|models| Vec::from_iter(models.iter().map(ToString::to_string)))
+            missing.map(|models| models.iter().map(ToString::to_string).collect::<Vec<_>>())
         };
         for (change, near) in [
             (r#"{"models":["tniy"]}"#, "tiny"),

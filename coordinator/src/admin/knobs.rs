@@ -79,5 +79,5 @@ pub(super) fn in_force(
         let set = KnobSet { version: 0, ..connected.snapshot().configured.clone()? };
         Some(ConfiguredKnobs { name: state.node_name(id), set, protocol: connected.session.version() })
     });
-    group_by_knobs(&Vec::from_iter(configured))
+    group_by_knobs(&configured.collect::<Vec<_>>())
 }

@@ -93,7 +93,7 @@ async fn remove_copies(
     let nodes = checked_nodes(&admin, &state, &model, &scope).await?;
     let holders = holders(&admin, &model);
     let holders = nodes.keys().filter(|id| holders.contains_key(id));
-    let holders = Vec::from_iter(holders.map(|id| state.node_name(*id)));
+    let holders: Vec<_> = holders.map(|id| state.node_name(*id)).collect();
     // The audit record comes first, because a disconnect cancels this handler.
     if !holders.is_empty() {
         record_action(&admin, "model.delete", name.clone(), holders.join(", ")).await;

@@ -27,9 +27,10 @@ async fn grant(caller: AdminCaller, [name, node]: [String; 2], (): ()) -> Result
     let now_s = wall_s();
     let state = current(&caller).await?;
     let is_keyless = state.nodes.get(&node).is_some_and(|record| record.key.is_none());
-    let command = match is_keyless && state.coordinator_beside(node).is_none() {
-        true => Command::GrantFormerCoordinator { node, name, now_s },
-        false => Command::GrantOperator { node, name, now_s },
+    let command = if is_keyless && state.coordinator_beside(node).is_none() {
+        Command::GrantFormerCoordinator { node, name, now_s }
+    } else {
+        Command::GrantOperator { node, name, now_s }
     };
     write(&caller, command).await
 }

@@ -50,7 +50,7 @@ async fn overview(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overvie
 async fn flows(admin: &Admin) -> Vec<Flow> {
     let state = admin.backend.replica.known();
     let others = state.coordinators.keys().filter(|number| **number != admin.peers.number());
-    let sessions = Vec::from_iter(others.filter_map(|number| admin.peers.session(*number)));
+    let sessions: Vec<_> = others.filter_map(|number| admin.peers.session(*number)).collect();
     let of_peers = join_all(sessions.into_iter().map(dispatched_by)).await;
     let mut reported = BTreeMap::new();
     // Without the counts of a slow or older peer, its answers would pass for local ones.

@@ -204,11 +204,12 @@ fn keeps_private(
     };
     let needs_rented =
         policy.pools == BTreeSet::from([MachineRole::Rented]) || policy.pins.iter().any(is_rented);
-    match private && needs_rented {
-        true => Err(format!(
+    if private && needs_rented {
+        Err(format!(
             "`{model}` cannot be private and placed on rented machines: change `pomona model place` or `pomona cloud private`"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

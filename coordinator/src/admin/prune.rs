@@ -87,9 +87,10 @@ async fn reporting(admin: &Admin, node: &str) -> Result<(NodeId, Arc<Connected>)
 async fn responding(admin: &Admin, holders: BTreeSet<NodeId>, model: &ModelName) -> BTreeSet<NodeId> {
     let checks = holders.into_iter().map(|id| async move {
         let node = admin.backend.sessions.get(id)?;
-        let responds = match node.session.version() >= STORE_REQUESTS_SINCE {
-            true => call_store(&node, StoreRequest::PullState(model.clone())).await.is_ok(),
-            false => node.is_alive(),
+        let responds = if node.session.version() >= STORE_REQUESTS_SINCE {
+            call_store(&node, StoreRequest::PullState(model.clone())).await.is_ok()
+        } else {
+            node.is_alive()
         };
         responds.then_some(id)
     });

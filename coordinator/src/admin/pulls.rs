@@ -98,17 +98,16 @@ async fn start(
     if !is_offered(&admin, &pull.model) {
         if request.source.is_none() {
             let known = state.catalogue.keys().map(ModelName::as_str);
-            return Err(match state.catalogue.contains_key(&pull.model) {
-                true => {
-                    conflict(format!("no connected node stores `{}`: pull it from its source", pull.model))
-                }
-                false => not_found(unknown_name("model", pull.model.as_str(), known)),
+            return Err(if state.catalogue.contains_key(&pull.model) {
+                conflict(format!("no connected node stores `{}`: pull it from its source", pull.model))
+            } else {
+                not_found(unknown_name("model", pull.model.as_str(), known))
             });
         }
         downloading = Some(downloader(&targets, request.token.is_some()).map_err(conflict)?);
     }
     // The audit record comes first, because a disconnect cancels this handler.
-    let names = Vec::from_iter(targets.iter().map(|node| node.name.as_str())).join(", ");
+    let names = targets.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
     record_action(&admin, "model.pull", pull.model.to_string(), names).await;
     if let Some(node) = downloading {
         download(&admin, node, request).await?;
@@ -174,7 +173,7 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
     let added: BTreeSet<NodeId> = pull.nodes.iter().copied().filter(is_new).collect();
     policy.pins.extend(&added);
     write(admin, Command::SetPolicy { model: model.clone(), policy }).await?;
-    let stopped = Vec::from_iter(pull.nodes.iter().copied().filter(|id| state.is_stopped_on(model, *id)));
+    let stopped: Vec<_> = pull.nodes.iter().copied().filter(|id| state.is_stopped_on(model, *id)).collect();
     admin.backend.dispatcher.resume(model, &stopped).await;
 
     let copied = async {

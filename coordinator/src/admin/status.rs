@@ -107,7 +107,8 @@ fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions:
     }
     let model = state.catalogue.keys().max_by_key(|model| state.placement.used_s(model));
     let explanation = model.and_then(|model| explain(state, &inventory(sessions), model, now_s));
-    let verdicts = BTreeMap::from_iter(explanation.into_iter().flat_map(|explanation| explanation.nodes));
+    let verdicts: BTreeMap<_, _> =
+        explanation.into_iter().flat_map(|explanation| explanation.nodes).collect();
     for node in nodes.iter_mut().filter(|node| is_empty(node)) {
         node.state_reason = Some(match (model, verdicts.get(&node.id)) {
             (None, _) => "the cluster has no model yet: `pomona model pull OWNER/MODEL` adds one".to_owned(),

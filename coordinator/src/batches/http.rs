@@ -61,7 +61,7 @@ async fn handle(
 
 async fn route(call: &Call, method: &str, path: &str, body: Body) -> Result<Response, Error> {
     let is_openai = call.dialect == BatchDialect::OpenAi;
-    let segments = Vec::from_iter(path.split('/'));
+    let segments: Vec<_> = path.split('/').collect();
     match (method, segments.as_slice()) {
         ("POST", ["files"]) if is_openai => Box::pin(files::create(call, body)).await,
         ("GET" | "HEAD", ["files"]) if is_openai => files::list(call).await,

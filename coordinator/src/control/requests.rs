@@ -101,10 +101,8 @@ impl Requests {
                 | StreamRequest::AdminQuery(_)
         );
         let answer = self.answer(request, (send, receive));
-        let outcome = match is_fetch {
-            true => tokio::time::timeout(FETCH_TIMEOUT, answer).await,
-            false => Ok(answer.await),
-        };
+        let outcome =
+            if is_fetch { tokio::time::timeout(FETCH_TIMEOUT, answer).await } else { Ok(answer.await) };
         match outcome {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(%error, "stream of a node ended"),

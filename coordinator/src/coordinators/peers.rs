@@ -124,7 +124,7 @@ impl Peers {
     pub(crate) fn quorum(&self, replica: &Replica) -> BTreeSet<u64> {
         let (state, own) = (replica.known(), self.number());
         let answering = state.coordinators.keys().filter(|peer| self.removal_of(**peer).is_some());
-        let mut quorum = BTreeSet::from_iter(answering.copied());
+        let mut quorum: BTreeSet<_> = answering.copied().collect();
 
         if quorum.is_empty() || state.has_removed_coordinator(own) || !replica.has_working_leader() {
             return BTreeSet::new();

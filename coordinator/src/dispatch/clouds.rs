@@ -147,10 +147,8 @@ impl Clouds {
         let (state, now_s) = (self.replica.known(), wall_s());
         let approval = state.clouds.approvals.get(name);
         // A budget's month never goes back, so a jump must not advance it. An approval ends on time all the same.
-        let at_s = match approval.is_some_and(|approval| now_s < approval.until_s) {
-            true => earliest_s(),
-            false => now_s,
-        };
+        let at_s =
+            if approval.is_some_and(|approval| now_s < approval.until_s) { earliest_s() } else { now_s };
         let reserved = Reserved {
             cloud: name.clone(),
             key: ask.key,

@@ -203,10 +203,12 @@ impl CoordinatorBackend {
             }
             None
         };
-        match holders.is_empty() {
+        if holders.is_empty() {
             // Not remembered as a failure: a node may connect in the next moment.
-            true => None,
-            false => self.own_sampling.get(model, fetch).await,
+
+            None
+        } else {
+            self.own_sampling.get(model, fetch).await
         }
     }
 

@@ -101,22 +101,27 @@ impl Gatherer {
             return Vec::new();
         }
 
-        let present = Vec::from_iter(state.gates.tickets.iter().filter_map(|ticket| {
-            let connected = self.backend.sessions.get(ticket.node)?;
-            let (name, snapshot) = (state.node_name(ticket.node), connected.snapshot());
-            Some(TicketSetup {
-                number: ticket.number,
-                opened_s: ticket.opened_s,
-                noted_s: pomona_clocks::wall_s(),
-                machine: MachineDescription::new(
-                    ticket.node,
-                    &name,
-                    &connected.version,
-                    snapshot.report.as_ref()?,
-                ),
-                knobs: state.knobs.current().or(snapshot.configured.as_ref()).cloned(),
+        let present: Vec<_> = state
+            .gates
+            .tickets
+            .iter()
+            .filter_map(|ticket| {
+                let connected = self.backend.sessions.get(ticket.node)?;
+                let (name, snapshot) = (state.node_name(ticket.node), connected.snapshot());
+                Some(TicketSetup {
+                    number: ticket.number,
+                    opened_s: ticket.opened_s,
+                    noted_s: pomona_clocks::wall_s(),
+                    machine: MachineDescription::new(
+                        ticket.node,
+                        &name,
+                        &connected.version,
+                        snapshot.report.as_ref()?,
+                    ),
+                    knobs: state.knobs.current().or(snapshot.configured.as_ref()).cloned(),
+                })
             })
-        }));
+            .collect();
         self.ledger.call(|ledger| ledger.complete_ticket_setups(present)).await.unwrap_or_default()
     }
 

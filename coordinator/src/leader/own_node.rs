@@ -11,10 +11,7 @@ pub(crate) fn role(state: &ClusterState, node: NodeId, name: &str) -> Option<Mac
     let beside = find(&|record| record.joined_as.is_some_and(|(joined, _)| joined == node))
         .or_else(|| find(&|record| record.name == name))
         .or_else(|| find(&|record| record.joined_as.is_none()))?;
-    beside.address.map(|_| match beside.laptop {
-        true => MachineRole::Laptop,
-        false => MachineRole::Rack,
-    })
+    beside.address.map(|_| if beside.laptop { MachineRole::Laptop } else { MachineRole::Rack })
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ mod tests {
         let next = first.last_coordinator + 1;
         assert!(!first.has_removed_coordinator(next) && second.has_removed_coordinator(next + 4));
         assert_eq!([1, 2, 3].map(|number| first.has_removed_coordinator(number)), [true, false, true]);
-        assert_eq!((Vec::from_iter(first.removed_coordinators()), first.since()), (vec![1], 22));
+        assert_eq!((first.removed_coordinators().collect::<Vec<_>>(), first.since()), (vec![1], 22));
 
         assert_eq!(apply(&mut first, &Command::RemoveCoordinator(1)), Reply::Unchanged);
         assert!(matches!(apply(&mut first, &Command::RemoveCoordinator(99)), Reply::Refused(_)), "a typo");

@@ -8,7 +8,7 @@ use pomona_decide::ClusterState;
 /// beside it.
 pub(crate) fn former_node(state: &ClusterState, number: u64) -> Option<NodeId> {
     let own = state.coordinators.get(&number)?;
-    let mut keyless = Vec::from_iter(state.nodes.iter().filter(|(_, node)| node.key.is_none()));
+    let mut keyless: Vec<_> = state.nodes.iter().filter(|(_, node)| node.key.is_none()).collect();
     if let Some((joined, _)) = own.joined_as {
         return keyless.iter().any(|(id, _)| **id == joined).then_some(joined);
     }

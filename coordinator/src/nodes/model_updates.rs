@@ -17,7 +17,7 @@ pub(crate) fn taken_name(state: &ClusterState, node: NodeId, record: &ModelRecor
     if state.catalogue.contains_key(&record.name) || is_operator(state, node) {
         return None;
     }
-    let models = Vec::from_iter(state.catalogue.values().cloned());
+    let models: Vec<_> = state.catalogue.values().cloned().collect();
     pomona_api::taken_name(record, &models, &state.aliases.in_force())
 }
 

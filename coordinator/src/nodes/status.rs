@@ -113,7 +113,8 @@ pub(crate) fn unavailable(
     now_s: u64,
     is_declined: impl Fn(&ModelName) -> bool,
 ) -> Vec<UnavailableModel> {
-    let connected = Vec::from_iter(nodes.iter().filter_map(|node| Some((node.id, node.report.as_deref()?))));
+    let connected: Vec<_> =
+        nodes.iter().filter_map(|node| Some((node.id, node.report.as_deref()?))).collect();
     // Made at the first use: usually every expected model is loaded.
     let mut trial = None;
     let mut unavailable = unavailable_models(state, &connected, now_s, |model| {

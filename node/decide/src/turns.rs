@@ -237,8 +237,8 @@ impl Turns {
             }
         }
 
-        let classes =
-            Vec::from_iter(self.waiting.iter().map(|next| self.waiting_class(&next.target, &activity)));
+        let classes: Vec<_> =
+            self.waiting.iter().map(|next| self.waiting_class(&next.target, &activity)).collect();
         for (waiting, class) in self.waiting.iter_mut().zip(classes) {
             waiting.class = class.or(waiting.class);
         }
@@ -333,7 +333,7 @@ impl Turns {
             return false;
         }
 
-        let leaving = Vec::from_iter(leaving.iter().map(activity));
+        let leaving: Vec<_> = leaving.iter().map(activity).collect();
         let closure =
             self.closure.get_or_insert(Closure { batch_due: now + BATCH_GRACE, takes_editors: false });
         closure.takes_editors = leaving.iter().any(|model| model.has_older_answer);

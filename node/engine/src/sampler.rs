@@ -137,13 +137,13 @@ mod tests {
 
     #[test]
     fn one_pass_finds_the_tokens_that_a_whole_sort_finds() {
-        let with_ties = Vec::from_iter((0..500).map(|token| (draw::mix(token) % 40) as f32));
-        let rising = Vec::from_iter((0..500).map(|token| token as f32));
+        let with_ties: Vec<_> = (0..500).map(|token| (draw::mix(token) % 40) as f32).collect();
+        let rising: Vec<_> = (0..500).map(|token| token as f32).collect();
         let mut masked = vec![f32::NEG_INFINITY; 500];
         masked[321] = 0.0;
 
         for logits in [with_ties, rising, masked] {
-            let mut sorted = Vec::from_iter(0..500);
+            let mut sorted: Vec<_> = (0..500).collect();
             sorted.sort_by(by_logit(&logits));
             for count in [0, 1, 20, 250, 500, 900] {
                 assert_eq!(likeliest_tokens(&logits, count), sorted[..count.min(500)], "{count}");

@@ -161,7 +161,7 @@ fn host_chip_and_os() -> (String, String) {
     let name = System::name().unwrap_or_default();
     let version = System::os_version().unwrap_or_default();
     let parts = [name, version, system::os_build()].into_iter();
-    let os = Vec::from_iter(parts.filter(|part| !part.is_empty())).join(" ");
+    let os = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
     (chip.unwrap_or_default(), os)
 }
 

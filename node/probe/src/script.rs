@@ -100,10 +100,8 @@ impl Script {
         replace(&mut report.pressure, pressure.map(Percent));
 
         let conditions = &mut report.conditions;
-        let supply = self.on_battery.map(|on_battery| match on_battery {
-            true => Supply::Battery,
-            false => Supply::Mains,
-        });
+        let supply =
+            self.on_battery.map(|on_battery| if on_battery { Supply::Battery } else { Supply::Mains });
         if self.has_battery == Some(false) {
             conditions.battery = Reading::Unavailable;
         }

@@ -229,9 +229,10 @@ impl KvCache {
         // A row in a shared slab briefly needs twice its memory when it is copied out for caching. So a row that would
         // take more than a quarter of the budget gets its own slab instead.
         let shared = size(tokens.next_power_of_two().max(CAPACITY_STEP), false);
-        match shared.bytes <= self.total.saturating_sub(reserve) / 4 {
-            true => shared,
-            false => size(tokens.next_multiple_of(CAPACITY_STEP), true),
+        if shared.bytes <= self.total.saturating_sub(reserve) / 4 {
+            shared
+        } else {
+            size(tokens.next_multiple_of(CAPACITY_STEP), true)
         }
     }
 

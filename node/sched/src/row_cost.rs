@@ -63,9 +63,10 @@ impl RowCost {
         let (mut fitting, mut beyond) = (0, u32::MAX / CAPACITY_STEP);
         while beyond - fitting > 1 {
             let middle = fitting.midpoint(beyond);
-            match self.of((middle * CAPACITY_STEP).into()) <= bytes {
-                true => fitting = middle,
-                false => beyond = middle,
+            if self.of((middle * CAPACITY_STEP).into()) <= bytes {
+                fitting = middle;
+            } else {
+                beyond = middle;
             }
         }
         fitting * CAPACITY_STEP

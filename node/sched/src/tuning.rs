@@ -106,10 +106,8 @@ pub fn judge(samples: &[Samples], is_default: bool) -> Verdict {
         samples.iter().map(|kind| kind.weight * median(times(kind))).sum()
     };
     let speed = turn(|kind| &kind.without) / turn(|kind| &kind.with).max(f64::MIN_POSITIVE);
-    match speed >= if is_default { 1.0 - MARGIN } else { 1.0 + MARGIN } {
-        true => Verdict::Faster { speed },
-        false => Verdict::NotFaster { speed },
-    }
+    let required = if is_default { 1.0 - MARGIN } else { 1.0 + MARGIN };
+    if speed >= required { Verdict::Faster { speed } } else { Verdict::NotFaster { speed } }
 }
 
 fn median(times: &[f64]) -> f64 {
@@ -269,7 +267,7 @@ mod tests {
 
     #[test]
     fn sessions_last_a_minute_and_resume_after_a_rest() {
-        assert_eq!(running_seconds(400, |_, _| {}), Vec::from_iter((5..65).chain(305..365)));
+        assert_eq!(running_seconds(400, |_, _| {}), (5..65).chain(305..365).collect::<Vec<_>>());
     }
 
     #[test]
@@ -279,10 +277,10 @@ mod tests {
                 pace.note_request(now);
             }
         };
-        assert_eq!(running_seconds(100, request), Vec::from_iter((5..10).chain(70..100)));
+        assert_eq!(running_seconds(100, request), (5..10).chain(70..100).collect::<Vec<_>>());
         let power =
             |pace: &mut TuningPace, now: Duration| pace.allow(!(10..20).contains(&now.as_secs()), now);
-        assert_eq!(running_seconds(50, power), Vec::from_iter((5..10).chain(30..50)));
+        assert_eq!(running_seconds(50, power), (5..10).chain(30..50).collect::<Vec<_>>());
         assert!(!TuningPace::default().begin_slice(Duration::from_secs(1000)));
     }
 
@@ -333,7 +331,7 @@ mod tests {
     #[test]
     fn the_short_trial_of_the_product_kernel_precedes_those_of_attention() {
         assert_eq!(BTreeSet::from(TRIAL_ORDER), FastPath::VARIANTS.into());
-        assert_eq!(Vec::from_iter(on_probation(None, "M4", "1").due()), [PRODUCT, FOLDED]);
+        assert_eq!(on_probation(None, "M4", "1").due().collect::<Vec<_>>(), [PRODUCT, FOLDED]);
     }
 
     #[test]

@@ -654,7 +654,7 @@ fn unmarked_answers_yield_to_an_active_editor_and_share_its_steps() {
     let run = |scheduler: &mut Scheduler, seconds| {
         let step = next(scheduler, seconds);
         scheduler.complete(&step, |_| 0);
-        let mut ids = Vec::from_iter(step.rows.iter().map(|row| row.id));
+        let mut ids: Vec<_> = step.rows.iter().map(|row| row.id).collect();
         ids.sort_unstable();
         (ids, step.is_interruptible())
     };

@@ -140,7 +140,8 @@ impl Coordinators {
     /// Closes a session with a removed coordinator, and tells it where the others are.
     pub(crate) fn refuse(&self, session: &Session) {
         let sessions = self.0.sessions.lock();
-        let followed = Vec::from_iter(sessions.iter().map(|(number, open)| (*number, open.remote_address())));
+        let followed: Vec<_> =
+            sessions.iter().map(|(number, open)| (*number, open.remote_address())).collect();
         referral::refuse(session, &followed);
 
         *self.0.refused_at.lock() = followed.is_empty().then(|| session.remote_address());

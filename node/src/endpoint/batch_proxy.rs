@@ -41,10 +41,7 @@ impl BatchProxy {
         if self.keys.role() == Some(MachineRole::Rented) {
             return Err(pomona_api::rented_endpoint());
         }
-        let permit = match call.is_transfer() {
-            true => Some(self.transfer_permit().await?),
-            false => None,
-        };
+        let permit = if call.is_transfer() { Some(self.transfer_permit().await?) } else { None };
         let accepted = self.offer(&StreamRequest::Batch(Box::new(call))).await?;
         accepted.exchange(body, permit).await.map_err(|error| {
             unavailable(format!("the coordinator was lost during the request ({error}): check whether it took effect, and repeat it if not"))

@@ -86,7 +86,7 @@ fn outcome(result: Result<EngineSelftest, EngineFault>) -> Outcome {
     match result {
         Ok(result) => Outcome::Tested {
             switched_off: result.wrong_paths(),
-            failures: Vec::from_iter(result.failures().take(MAX_FAILURES).map(ToString::to_string)),
+            failures: result.failures().take(MAX_FAILURES).map(ToString::to_string).collect::<Vec<_>>(),
         },
         Err(EngineFault::Unsupported) => Outcome::Unsupported,
         Err(fault) => Outcome::Inconclusive(fault.to_string()),

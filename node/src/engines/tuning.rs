@@ -119,7 +119,7 @@ mod tests {
         fs::write(tuning.join("2.json"), record("a", None))?;
         fs::write(tuning.join("3.json"), &record("c", None)[..40])?;
         fs::write(tuning.join("4.partial"), record("d", None))?;
-        let shapes = Vec::from_iter(records(state.path()).into_iter().map(|record| record.key.shape));
+        let shapes: Vec<_> = records(state.path()).into_iter().map(|record| record.key.shape).collect();
         assert_eq!(shapes, ["a", "b"]);
         assert!(has_running_trial(&node, &BTreeSet::from(["b".parse()?])));
         assert!(!has_running_trial(&node, &BTreeSet::from(["a".parse()?])));
@@ -135,7 +135,8 @@ mod tests {
             fs::write(tuning.join(format!("{shape}.json")), record(shape, None))?;
         }
         fs::write(tuning.join(STEP_FILE), r#"{"shape":"a","variants":["folded-attention"]}"#)?;
-        let verdicts = || Vec::from_iter(records(state.path()).iter().map(|record| record.verdicts.len()));
+        let verdicts =
+            || records(state.path()).iter().map(|record| record.verdicts.len()).collect::<Vec<_>>();
 
         assert!(!blame_last_step(&node, false));
         assert_eq!(verdicts(), [0, 0]);

@@ -93,7 +93,7 @@ pub(crate) fn erase(node_folder: &Path) -> io::Result<()> {
 }
 
 fn retain_models(folder: &Path, models: &[ModelRecord]) -> io::Result<()> {
-    let weights = Vec::from_iter(models.iter().map(|model| model.digests.weights.as_str()));
+    let weights: Vec<_> = models.iter().map(|model| model.digests.weights.as_str()).collect();
     blocks::retain_weights(folder, &weights).map(drop)
 }
 

@@ -66,7 +66,7 @@ impl Standby {
 async fn send_all(id: NodeId, mut waiting: mpsc::Receiver<Request>, coordinators: Coordinators) {
     while let Some(request) = waiting.recv().await {
         // Always the same one, so that a turn replaces its conversation's waiting one.
-        let mut numbers = Vec::from_iter(coordinators.reachable().iter().map(|one| one.number));
+        let mut numbers: Vec<_> = coordinators.reachable().iter().map(|one| one.number).collect();
         numbers.sort_unstable();
         let session = numbers
             .into_iter()

@@ -215,10 +215,7 @@ pub(crate) fn finish(folder: &Path) -> io::Result<()> {
 /// # Errors
 /// Something cannot be removed.
 pub(crate) fn destroy_if_rented(folder: &Path) -> io::Result<()> {
-    match folder.join(RENTED_MARKER).exists() {
-        true => destroy(folder, &Vault::at(folder)),
-        false => finish(folder),
-    }
+    if folder.join(RENTED_MARKER).exists() { destroy(folder, &Vault::at(folder)) } else { finish(folder) }
 }
 
 /// Whether the machine with this state folder has joined as a rented one.

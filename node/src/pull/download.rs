@@ -95,10 +95,7 @@ impl Downloads {
     }
 
     pub(super) fn check_cancelled(&self) -> Result<(), PullError> {
-        match self.cancel.is_cancelled() {
-            true => Err(PullError::Cancelled),
-            false => Ok(()),
-        }
+        if self.cancel.is_cancelled() { Err(PullError::Cancelled) } else { Ok(()) }
     }
 
     fn sleep_unless_cancelled(&self, delay: Duration) -> Result<(), PullError> {
@@ -366,9 +363,10 @@ impl Downloads {
         let response = self.agent.get(url, self.token.as_deref(), headers);
         let response = response.map_err(|failure| {
             let is_offline = failure.kind == FailureKind::Timeout && !self.has_answered.get();
-            match is_offline || failure.kind == FailureKind::Lasting {
-                true => AttemptError::Permanent(unreachable(url, failure.problem, failure.advice)),
-                false => transient_with(failure.problem, failure.advice),
+            if is_offline || failure.kind == FailureKind::Lasting {
+                AttemptError::Permanent(unreachable(url, failure.problem, failure.advice))
+            } else {
+                transient_with(failure.problem, failure.advice)
             }
         })?;
         self.has_answered.set(true);

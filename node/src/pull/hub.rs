@@ -301,7 +301,7 @@ pub(super) fn drop_leftovers(downloads: &Downloads, files: &mut Vec<HubFile>) ->
     let shards: Vec<&str> = names.filter(|name| is_safetensors(name) && *name != tower::FILE).collect();
     // Nearly all models have one file or one numbered series, and need no further request.
     let counts = shards.iter().map(|name| name.rsplit("-of-").next());
-    let Some(url) = url_of(SHARD_INDEX).filter(|_| BTreeSet::from_iter(counts).len() > 1) else {
+    let Some(url) = url_of(SHARD_INDEX).filter(|_| counts.collect::<BTreeSet<_>>().len() > 1) else {
         return Ok(());
     };
     let index = downloads.listing(url, JSON)?;
@@ -319,9 +319,10 @@ pub(super) fn drop_leftovers(downloads: &Downloads, files: &mut Vec<HubFile>) ->
 fn entry(file: &Value) -> Option<Entry> {
     let path = file["rfilename"].as_str().or(file["path"].as_str())?;
     let lfs = &file["lfs"];
-    let checksum = match lfs.is_object() {
-        true => lfs["sha256"].as_str().or(lfs["oid"].as_str()).and_then(Checksum::sha256),
-        false => file["blobId"].as_str().or(file["oid"].as_str()).and_then(Checksum::git_blob),
+    let checksum = if lfs.is_object() {
+        lfs["sha256"].as_str().or(lfs["oid"].as_str()).and_then(Checksum::sha256)
+    } else {
+        file["blobId"].as_str().or(file["oid"].as_str()).and_then(Checksum::git_blob)
     };
     (is_path(path) && is_plain(stored_name(path))).then(|| Entry {
         path: path.to_owned(),

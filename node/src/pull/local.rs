@@ -102,9 +102,10 @@ fn only_gguf(folder: &Path) -> Result<PathBuf, PullError> {
         .collect();
     models.sort();
     // A clone may have fetched only one of its files. Without any, opening the first pointer says so.
-    match models.iter().any(|path| Gguf::is_at(path)) {
-        true => models.retain(|path| Gguf::is_at(path)),
-        false => models.truncate(1),
+    if models.iter().any(|path| Gguf::is_at(path)) {
+        models.retain(|path| Gguf::is_at(path))
+    } else {
+        models.truncate(1)
     }
     match models.as_slice() {
         [one] => Ok(one.clone()),

@@ -41,18 +41,17 @@ impl HubSource {
     pub fn parse(text: &str, endpoint: &str) -> Result<Self, String> {
         let text = text.trim();
         let shown = || super::without_secrets(text);
-        let parsed = match Self::is_url(text) {
-            true => {
-                let path = path_at_hub(text, endpoint).ok_or_else(|| {
-                    format!(
-                        "`{}` is not a URL of the configured hub: set HF_ENDPOINT to a mirror, or download the \
+        let parsed = if Self::is_url(text) {
+            let path = path_at_hub(text, endpoint).ok_or_else(|| {
+                format!(
+                    "`{}` is not a URL of the configured hub: set HF_ENDPOINT to a mirror, or download the \
                          file and pull that",
-                        shown()
-                    )
-                })?;
-                Self::from_url_path(path, text.starts_with(FILE_SYSTEM))
-            }
-            false => Self::from_name(text),
+                    shown()
+                )
+            })?;
+            Self::from_url_path(path, text.starts_with(FILE_SYSTEM))
+        } else {
+            Self::from_name(text)
         };
         parsed.ok_or_else(|| {
             format!(

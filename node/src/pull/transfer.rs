@@ -151,9 +151,10 @@ impl Transfer<'_> {
     }
 
     fn fetch(&mut self, file: &HubFile) -> Result<(), PullError> {
-        match self.reuse(file) {
-            true => Ok(()),
-            false => self.snapshot.downloads.fetch(&file.remote, &self.staging.path, self.progress),
+        if self.reuse(file) {
+            Ok(())
+        } else {
+            self.snapshot.downloads.fetch(&file.remote, &self.staging.path, self.progress)
         }
     }
 

@@ -81,9 +81,10 @@ impl StoreRequests {
         };
         let is_running = download.is_running();
         let state = download.state.borrow().clone();
-        match !is_running && is_pulling(&state) {
-            true => StoreReply::Failed("the download crashed: see `pomona logs` there".to_owned()),
-            false => state,
+        if !is_running && is_pulling(&state) {
+            StoreReply::Failed("the download crashed: see `pomona logs` there".to_owned())
+        } else {
+            state
         }
     }
 
@@ -92,11 +93,10 @@ impl StoreRequests {
         self.check_writable()?;
         let mut downloads = self.downloads();
         if let Some(running) = downloads.get(&model).filter(|download| download.is_running()) {
-            return match running.cancel.is_cancelled() {
-                true => {
-                    Err("a cancelled download of it has not ended yet: pull again in a minute".to_owned())
-                }
-                false => Ok(running.state.borrow().clone()),
+            return if running.cancel.is_cancelled() {
+                Err("a cancelled download of it has not ended yet: pull again in a minute".to_owned())
+            } else {
+                Ok(running.state.borrow().clone())
             };
         }
         let running = downloads.iter().filter(|(_, download)| download.is_running());

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     fn other(name: &str, entries: &[&str], ignores_case: bool) -> Option<String> {
-        let entries = Vec::from_iter(entries.iter().map(|entry| (*entry).to_owned()));
+        let entries: Vec<_> = entries.iter().map(|entry| (*entry).to_owned()).collect();
         let other = colliding_model(Path::new("models"), &name.parse().unwrap(), &entries, |_| ignores_case);
         other.map(String::from)
     }

@@ -59,10 +59,7 @@ pub(super) fn promote(models: &Path, name: &ModelName) -> Result<(), StoreError>
 }
 
 pub(super) fn has_expired(folder: &Path, version: &ModelVersion) -> bool {
-    let lifetime = match version.replaces.is_empty() {
-        true => COPY_LIFETIME,
-        false => PULL_LIFETIME,
-    };
+    let lifetime = if version.replaces.is_empty() { COPY_LIFETIME } else { PULL_LIFETIME };
     let written = fs::metadata(folder.join(RECORD)).and_then(|meta| meta.modified());
     let now = std::time::UNIX_EPOCH + Duration::from_secs(pomona_clocks::settled_s());
     written.is_ok_and(|written| now.duration_since(written).is_ok_and(|age| age > lifetime))

@@ -408,13 +408,13 @@ impl Actor {
             return;
         };
         for model in self.models.with_second_version() {
-            let running = Vec::from_iter(self.sequences.with_engine());
+            let running: Vec<_> = self.sequences.with_engine().collect();
             if self.models.manage_second(&model, stored, &running, engine) {
                 self.shared.prompts.forget(&model);
                 self.sequences.resume_parked(&model, &mut self.models, engine);
             }
         }
-        let running = Vec::from_iter(self.sequences.with_engine());
+        let running: Vec<_> = self.sequences.with_engine().collect();
         let machine = &self.shared.machine;
         let withdrawn = self.models.load_waiting_versions(stored, &running, &self.status, machine, engine);
         for model in withdrawn {

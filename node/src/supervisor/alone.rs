@@ -23,9 +23,12 @@ pub(super) fn memory(
     let is_mac = cfg!(target_os = "macos");
     let backend = view.report.as_ref().map(|report| report.build.backend.as_str());
     let has_gpu = is_mac || view.capacity.has_gpu(backend);
-    let weights = |record: &ModelRecord| match has_gpu {
-        true => (record.name.clone(), record.weight_bytes),
-        false => (record.name.clone(), record.dequantized_bytes),
+    let weights = |record: &ModelRecord| {
+        if has_gpu {
+            (record.name.clone(), record.weight_bytes)
+        } else {
+            (record.name.clone(), record.dequantized_bytes)
+        }
     };
     let available = machine.memory_available().filter(|_| !is_mac);
     Ok(Memory {

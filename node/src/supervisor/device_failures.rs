@@ -117,7 +117,7 @@ impl DeviceFailures {
 
     fn note_lack_of_memory(&mut self, loss: &mut DeviceLoss, running: &[RunningSequence<'_>]) {
         let suspects = running.iter().filter(|one| loss.blame(one.sequence) != Blame::Cleared);
-        let suspects = Vec::from_iter(suspects.map(|one| one.request.id));
+        let suspects: Vec<_> = suspects.map(|one| one.request.id).collect();
         loss.is_repeat = suspects.iter().any(|id| self.short_of_memory.contains(id));
 
         self.short_of_memory = suspects;
@@ -218,7 +218,7 @@ impl DeviceLoss {
     /// How the engine ended, for the verdict that it keeps crashing.
     pub(super) fn crash_cause(&self) -> String {
         if self.fault() == DeviceFault::Other && !self.is_out_of_memory() {
-            return format!("with {}", String::from_iter(self.failure.message.chars().take(REPORTED_CHARS)));
+            return format!("with {}", self.failure.message.chars().take(REPORTED_CHARS).collect::<String>());
         }
         format!("as {}", self.record.summary())
     }

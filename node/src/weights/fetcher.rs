@@ -313,7 +313,7 @@ mod tests {
         let open = BTreeMap::from([(1, 1), (3, 3), (5, 5)]);
         let first = next_after(&open, None);
         let tried = std::iter::successors(first, |last| next_after(&open, Some(*last)));
-        assert_eq!(Vec::from_iter(tried.take(4).copied()), [1, 3, 5, 1]);
+        assert_eq!(tried.take(4).copied().collect::<Vec<_>>(), [1, 3, 5, 1]);
         assert_eq!(next_after(&open, Some(&2)), Some(&3), "the last one is done");
     }
 }

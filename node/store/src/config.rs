@@ -262,10 +262,7 @@ impl DecoderConfig {
 
     /// Number of layers of the KV cache.
     pub fn kv_layers(&self) -> u32 {
-        match self.has_mtp_head {
-            true => self.mtp_state_layer() + 1,
-            false => self.num_hidden_layers,
-        }
+        if self.has_mtp_head { self.mtp_state_layer() + 1 } else { self.num_hidden_layers }
     }
 
     /// The keys and values that a layer attends to.
@@ -292,9 +289,10 @@ impl DecoderConfig {
     /// Width inside the MLP of a layer.
     pub fn mlp_width(&self, layer: u32) -> u32 {
         let is_wide = |gemma: &Gemma4| gemma.has_wide_mlps && self.keys_and_values(layer).layer != layer;
-        match self.gemma4.as_ref().is_some_and(is_wide) {
-            true => 2 * self.intermediate_size,
-            false => self.intermediate_size,
+        if self.gemma4.as_ref().is_some_and(is_wide) {
+            2 * self.intermediate_size
+        } else {
+            self.intermediate_size
         }
     }
 

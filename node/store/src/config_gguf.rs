@@ -127,11 +127,10 @@ impl Metadata<'_> {
     }
 
     fn in_range(&self, key: &str, count: f64) -> Result<u64, String> {
-        match (1.0..=MAX_COUNT).contains(&count) {
-            true => Ok(count as u64),
-            false => {
-                Err(format!("metadata `{}.{key}` is {count}, expected 1 to {MAX_COUNT}", self.architecture))
-            }
+        if (1.0..=MAX_COUNT).contains(&count) {
+            Ok(count as u64)
+        } else {
+            Err(format!("metadata `{}.{key}` is {count}, expected 1 to {MAX_COUNT}", self.architecture))
         }
     }
 
@@ -166,12 +165,10 @@ impl Metadata<'_> {
         let Some(first) = counts.next() else {
             return self.largest(key);
         };
-        match counts.all(|count| count == first) {
-            true => self.in_range(key, first),
-            false => Err(format!(
-                "`{}.{key}` differs between layers of one kind: not supported",
-                self.architecture
-            )),
+        if counts.all(|count| count == first) {
+            self.in_range(key, first)
+        } else {
+            Err(format!("`{}.{key}` differs between layers of one kind: not supported", self.architecture))
         }
     }
 

@@ -150,10 +150,7 @@ fn encoder_of(
     }
     let width = section.dense.last().map_or(config.hidden_size, |layer| layer.width);
     let spec = EncoderSpec {
-        task: match is_reranker {
-            true => ModelTask::Rerank,
-            false => ModelTask::Embedding,
-        },
+        task: if is_reranker { ModelTask::Rerank } else { ModelTask::Embedding },
         width: if is_reranker { 1 } else { width },
         max_tokens: config.context,
         is_normalized: section.normalize && !is_reranker,
@@ -183,10 +180,7 @@ pub(crate) fn refusal(json: &Value, problem: &ConfigError) -> String {
         || json["model_type"].as_str().is_some_and(is_encoder_family)
         || is_headless
         || heads.iter().any(|head| architecture.ends_with(head));
-    match is_encoder {
-        true => with_working_encoders(&problem.to_string()),
-        false => with_nearest_model(json, problem),
-    }
+    if is_encoder { with_working_encoders(&problem.to_string()) } else { with_nearest_model(json, problem) }
 }
 
 /// Whether a `model_type`, or the architecture of a GGUF file, is one of embedding models and rerankers.

@@ -73,7 +73,7 @@ impl ModelFolder {
                 .collect(),
             path: file.path,
         };
-        let mut files = Vec::from_iter(files.into_iter().map(of_text));
+        let mut files: Vec<_> = files.into_iter().map(of_text).collect();
         let ngram_tables = NgramTable::take_all(path, &config, &mut files)?;
         Ok(Self {
             path: path.to_owned(),

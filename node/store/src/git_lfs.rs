@@ -17,11 +17,12 @@ pub fn is_pointer(path: &Path) -> bool {
 /// # Errors
 /// The file is a pointer.
 pub fn refuse_pointer(path: &Path) -> Result<(), StoreError> {
-    match is_pointer(path) {
-        true => Err(StoreError::invalid(
+    if is_pointer(path) {
+        Err(StoreError::invalid(
             path,
             "it is only a Git LFS pointer: run `git lfs pull` in its clone, or pull the model by its name on the hub",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }

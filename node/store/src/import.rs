@@ -127,9 +127,10 @@ fn converter(gguf: &Gguf) -> Result<Convert, String> {
 
 pub(crate) fn plan(gguf: &Gguf) -> Result<Plan<'_>, StoreError> {
     let invalid = |problem: String| StoreError::invalid(&gguf.path, problem);
-    let Converted { mut config, tokenizer, tensors } = match encoders::is_encoder(gguf) {
-        true => encoders::convert(gguf).map_err(invalid)?,
-        false => chat_model(gguf)?,
+    let Converted { mut config, tokenizer, tensors } = if encoders::is_encoder(gguf) {
+        encoders::convert(gguf).map_err(invalid)?
+    } else {
+        chat_model(gguf)?
     };
     let (mtp_head, tensors): (Vec<_>, Vec<_>) =
         tensors.into_iter().partition(|tensor| tensor.name.starts_with("mtp."));
@@ -153,18 +154,12 @@ fn chat_model(gguf: &Gguf) -> Result<Converted<'_>, StoreError> {
 fn like_llama<'a>(metadata: &Metadata<'a>) -> Result<(Value, Vec<Mapping<'a>>), String> {
     let config = metadata.config()?;
     let is_gemma = metadata.architecture == "gemma3";
-    let own: &[(&str, &str)] = match is_gemma {
-        true => &[("ffn_norm", "pre_feedforward_layernorm")],
-        false => &[],
-    };
+    let own: &[(&str, &str)] = if is_gemma { &[("ffn_norm", "pre_feedforward_layernorm")] } else { &[] };
     let mut tensors = Vec::new();
     for (name, tensor) in &metadata.gguf.tensors {
         let stored = names::decoder(name, own).ok_or_else(|| names::unexpected(name))?;
         // GGUF has 1 + weight; the engine adds the 1 itself.
-        let values = match is_gemma && stored.ends_with("norm.weight") {
-            true => Values::LessOne,
-            false => Values::Kept,
-        };
+        let values = if is_gemma && stored.ends_with("norm.weight") { Values::LessOne } else { Values::Kept };
         tensors.push(Mapping::new(stored, tensor).with_values(values));
     }
     Ok((config, tensors))

@@ -211,8 +211,9 @@ pub(crate) fn kernel(name: &str, value: Option<u32>) -> Result<u32, String> {
 
 pub(crate) fn number(name: &str, value: Option<u32>, max: u32) -> Result<u32, String> {
     let value = value.ok_or_else(|| format!("{name} is missing"))?;
-    match (1..=max).contains(&value) {
-        true => Ok(value),
-        false => Err(format!("{name} is {value}, expected 1 to {max}")),
+    if (1..=max).contains(&value) {
+        Ok(value)
+    } else {
+        Err(format!("{name} is {value}, expected 1 to {max}"))
     }
 }

@@ -28,8 +28,9 @@ pub fn check(file: &Path, model: &DecoderConfig) -> Result<u64, StoreError> {
     let fits = tensors.iter().any(|(name, tensor)| {
         tensor_name(name) == HIDDEN_NORM && tensor.shape == [u64::from(model.hidden_size)]
     });
-    match fits {
-        true => Ok(tensors.values().map(|tensor| tensor.bytes).sum()),
-        false => Err(StoreError::invalid(file, "it is not an MTP head for this model")),
+    if fits {
+        Ok(tensors.values().map(|tensor| tensor.bytes).sum())
+    } else {
+        Err(StoreError::invalid(file, "it is not an MTP head for this model"))
     }
 }

@@ -87,8 +87,8 @@ impl NgramTable {
         let mut table = Self { layer, hash, packing: None, parts: Vec::new(), shards: Vec::new(), rows: 0 };
         loop {
             let path = shard_path(layer, table.shards.len());
-            let parts =
-                Vec::from_iter(PARTS.iter().map_while(|part| tensors.take(&format!("{path}.{part}"))));
+            let parts: Vec<_> =
+                PARTS.iter().map_while(|part| tensors.take(&format!("{path}.{part}"))).collect();
             if parts.is_empty() {
                 break;
             }
@@ -141,7 +141,7 @@ impl NgramTable {
             columns: one.shape[1],
             bytes: one.bytes / rows,
         };
-        let parts = Vec::from_iter(tensors.iter().map(part));
+        let parts: Vec<_> = tensors.iter().map(part).collect();
         if !self.shards.is_empty() && (&parts, packing) != (&self.parts, self.packing) {
             return Err("has another type or quantisation than the table's first shard".into());
         }

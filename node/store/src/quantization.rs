@@ -114,10 +114,8 @@ impl Packing {
     /// The packing that makes a row of `columns` weights so many 32-bit words and scales.
     pub fn of_row(columns: u64, words: u64, scales: u64, has_biases: bool) -> Option<Self> {
         let (group_size, bits) = (columns.checked_div(scales)?, (32 * words).checked_div(columns)?);
-        let modes: &[Mode] = match has_biases {
-            true => &[Mode::Affine],
-            false => &[Mode::Mxfp4, Mode::Mxfp8, Mode::Nvfp4],
-        };
+        let modes: &[Mode] =
+            if has_biases { &[Mode::Affine] } else { &[Mode::Mxfp4, Mode::Mxfp8, Mode::Nvfp4] };
         modes.iter().find_map(|mode| Self::new(*mode, group_size, bits).ok())
     }
 }

@@ -87,9 +87,10 @@ pub fn parse(json: &[u8]) -> Result<Option<(VisionSpec, TowerConfig)>, String> {
     };
     let decoder = DecoderConfig::parse(json)?;
     let (spec, tower) = describe(&Config::new(&value, &decoder))?;
-    match spec.is_valid() {
-        true => Ok(Some((spec, tower))),
-        false => Err(format!("images of {:?} are not supported", spec.family)),
+    if spec.is_valid() {
+        Ok(Some((spec, tower)))
+    } else {
+        Err(format!("images of {:?} are not supported", spec.family))
     }
 }
 

@@ -99,7 +99,7 @@ fn gguf(architecture: &str, keys: &[(&str, f64)], surplus: &[(&str, u32)]) -> Ve
     let mut meta = json!({
         "general.architecture": architecture, "general.sampling.top_k": 64, "general.sampling.top_p": 0.95,
         "tokenizer.ggml.model": "llama", "tokenizer.ggml.tokens": texts, "tokenizer.ggml.token_type": types,
-        "tokenizer.ggml.scores": Vec::from_iter((0..texts.len()).map(|id| -(id as f64))),
+        "tokenizer.ggml.scores": (0..texts.len()).map(|id| -(id as f64)).collect::<Vec<_>>(),
         "tokenizer.ggml.eos_token_id": 1, "tokenizer.ggml.bos_token_id": 2,
     });
     let usual = [

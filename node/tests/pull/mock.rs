@@ -155,9 +155,12 @@ impl State {
     }
 
     fn summary(&self, commit: usize, with_blobs: bool) -> Vec<u8> {
-        let sibling = |(name, bytes): (&String, &Vec<u8>)| match with_blobs && self.listing == Listing::Full {
-            true => entry(name, bytes, ["rfilename", "blobId", "sha256"]),
-            false => json!({ "rfilename": name }),
+        let sibling = |(name, bytes): (&String, &Vec<u8>)| {
+            if with_blobs && self.listing == Listing::Full {
+                entry(name, bytes, ["rfilename", "blobId", "sha256"])
+            } else {
+                json!({ "rfilename": name })
+            }
         };
         let siblings: Value = self.commits[commit].iter().map(sibling).collect();
         let summary = json!({ "sha": format!("{commit:040}"), "siblings": siblings });
@@ -168,9 +171,10 @@ impl State {
         let files = &self.commits[commit];
         let page = files.iter().skip(cursor).take(PAGE_FILES);
         let page: Value = page.map(|(name, bytes)| entry(name, bytes, ["path", "oid", "oid"])).collect();
-        let link = match cursor + PAGE_FILES < files.len() {
-            true => format!("link: <{next}>; rel=\"next\"\r\n"),
-            false => String::new(),
+        let link = if cursor + PAGE_FILES < files.len() {
+            format!("link: <{next}>; rel=\"next\"\r\n")
+        } else {
+            String::new()
         };
         response("200 OK", &link, page.to_string().as_bytes())
     }

@@ -84,7 +84,7 @@ fn largest_file(client: Client<'_>) {
 
 fn largest_body(client: Client<'_>) {
     let request = |index: usize| json!({ "custom_id": custom_id(index), "params": document(index) });
-    let body = json!({ "requests": Vec::from_iter((0..MOST_LINES).map(request)) });
+    let body = json!({ "requests": (0..MOST_LINES).map(request).collect::<Vec<_>>() });
     let id = id_of(&client.ok("POST", "/v1/messages/batches", &body));
     run_and_cancel(client, &id);
     let results = client.download(&format!("/v1/messages/batches/{id}/results"));

@@ -58,20 +58,19 @@ pub(super) fn measure(coordinator: &Machine, nodes: &[Machine]) -> Speed {
     let connections = 2 * nodes.len() * EngineKnobs::default().batch.max_slots as usize;
     // Warms up each engine.
     send_all(client, 0..connections / 2, connections);
-    let idle = Vec::from_iter(ask_for(&nodes[0], IDLE).into_iter().map(|(_, seconds)| seconds));
+    let idle: Vec<_> = ask_for(&nodes[0], IDLE).into_iter().map(|(_, seconds)| seconds).collect();
     let (mut job, mut direct) = (Rounds::default(), Rounds::default());
     // In this order, a drift of the machine's speed cancels out.
     for (round, is_job) in [false, true, true, false].into_iter().enumerate() {
         // All numbers have four digits, and none is in a cache.
         let first = 1000 + round * LINES;
-        match is_job {
-            true => job.add(&nodes[0], first..first + LINES, |numbers| {
+        if is_job {
+            job.add(&nodes[0], first..first + LINES, |numbers| {
                 let file = input(numbers.map(|number| review(number, TOKENS)));
                 client.complete_output(&client.submit(&file), LINES);
-            }),
-            false => {
-                direct.add(&nodes[0], first..first + LINES, |numbers| send_all(client, numbers, connections))
-            }
+            })
+        } else {
+            direct.add(&nodes[0], first..first + LINES, |numbers| send_all(client, numbers, connections))
         }
     }
     let [job_rate, client_rate] = [&job, &direct].map(|rounds| rounds.lines as f64 / rounds.seconds);

@@ -67,10 +67,7 @@ pub(super) fn ask(port: u16, protocol: Protocol, body: &Value) -> Result<Answer,
         }
         answer.events.push(event);
     }
-    match answer.finish.is_empty() {
-        true => Err(format!("an answer without an end: {content}")),
-        false => Ok(answer),
-    }
+    if answer.finish.is_empty() { Err(format!("an answer without an end: {content}")) } else { Ok(answer) }
 }
 
 fn text(value: &Value) -> &str {

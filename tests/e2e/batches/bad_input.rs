@@ -30,7 +30,7 @@ fn bad_input_is_named_before_any_work_and_leaves_nothing_behind() {
     let ids = [plain.as_str(), saved.as_str(), plain.trim_end()].map(|file| client.submit(file));
     let [plain, saved, unterminated] = ids.map(|id| {
         let output = client.complete_output(&id, 3);
-        Vec::from_iter(output.iter().map(|line| text_of(&line["response"]["body"]).to_owned()))
+        output.iter().map(|line| text_of(&line["response"]["body"]).to_owned()).collect::<Vec<_>>()
     });
     assert_eq!([&saved, &unterminated], [&plain; 2]);
 }
@@ -39,7 +39,7 @@ fn bad_input_is_named_before_any_work_and_leaves_nothing_behind() {
 fn cut_upload(machine: &Machine, port: u16, path: &str, content_type: &str, head: &str) {
     let request =
         |index: usize| json!({ "custom_id": format!("r{index}"), "params": chat(index) }).to_string() + ",";
-    let half = head.to_owned() + &String::from_iter((0..4000).map(request));
+    let half = head.to_owned() + &(0..4000).map(request).collect::<String>();
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
     let length = 2 * half.len();
     let headers =

@@ -20,7 +20,7 @@ fn waiting_jobs_hold_no_place_and_lost_lines_run_again() {
     client.wait_for(&id, |batch| succeeded(batch) > 0 && names_the_limit(batch));
 
     // The owner's ninth job learns of the limit only if it gets a place.
-    let others = Vec::from_iter((0..8).map(|_| client.submit(&file)));
+    let others: Vec<_> = (0..8).map(|_| client.submit(&file)).collect();
     client.wait_for(&others[7], names_the_limit);
     for other in &others {
         client.ok("POST", &format!("/v1/batches/{other}/cancel"), &serde_json::Value::Null);

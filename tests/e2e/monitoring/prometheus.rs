@@ -38,7 +38,7 @@ impl Prometheus {
     /// The values of one label in the result of a query, sorted.
     pub(super) fn labels(&self, query: &str, label: &str) -> Vec<String> {
         let value = |series: &Value| Some(series["metric"][label].as_str()?.to_owned());
-        Vec::from_iter(BTreeSet::from_iter(self.query(query).iter().filter_map(value)))
+        Vec::from_iter(self.query(query).iter().filter_map(value).collect::<BTreeSet<_>>())
     }
 
     fn query(&self, query: &str) -> Vec<Value> {

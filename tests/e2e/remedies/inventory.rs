@@ -34,7 +34,7 @@ fn rows(list: &str) -> Vec<Row> {
     let (mut file, mut rows) = ("", Vec::new());
     for line in list.lines() {
         file = line.strip_prefix("## ").unwrap_or(file);
-        if let ["", function, words, proof, ""] = Vec::from_iter(line.split('|').map(str::trim))[..]
+        if let ["", function, words, proof, ""] = line.split('|').map(str::trim).collect::<Vec<_>>()[..]
             && function.starts_with('`')
         {
             rows.push(Row {
@@ -52,7 +52,7 @@ fn rows(list: &str) -> Vec<Row> {
 fn functions(source: &str) -> Vec<(String, String)> {
     let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let lines = product.lines().filter(|line| !line.trim_start().starts_with("//"));
-    let code = Vec::from_iter(lines).join("\n");
+    let code = lines.collect::<Vec<_>>().join("\n");
     let function = |text: &str| {
         let (name, body) = text.split_once(['(', '<'])?;
         Some((name.to_owned(), body.to_owned()))
@@ -63,10 +63,10 @@ fn functions(source: &str) -> Vec<(String, String)> {
 /// What the rows of a file lack, or have too much.
 fn gaps(file: &str, source: &str, rows: &[Row]) -> Vec<String> {
     let (functions, mut gaps) = (functions(source), Vec::new());
-    let rows = Vec::from_iter(rows.iter().filter(|row| row.file == file));
+    let rows: Vec<_> = rows.iter().filter(|row| row.file == file).collect();
     let has = |text: &str, row: &Row| text.replace('`', "").contains(&row.words);
     for (name, body) in &functions {
-        let own = Vec::from_iter(rows.iter().filter(|row| row.function == *name));
+        let own: Vec<_> = rows.iter().filter(|row| row.function == *name).collect();
         let made: usize = CONSTRUCTORS.iter().map(|call| body.matches(call).count()).sum();
         if made > own.len() {
             gaps.push(format!("{file}: `{name}` makes {made} warnings, and has {} rows", own.len()));
@@ -91,7 +91,7 @@ fn files_in(folder: &str) -> Vec<String> {
     let entries = fs::read_dir(root().join(folder)).into_iter().flatten();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let sources = names.filter(|name| Path::new(name).extension().is_some_and(|end| end == "rs"));
-    Vec::from_iter(sources.filter(|name| name != "tests.rs").map(|name| format!("{folder}/{name}")))
+    sources.filter(|name| name != "tests.rs").map(|name| format!("{folder}/{name}")).collect::<Vec<_>>()
 }
 
 fn read(file: &str) -> String {
@@ -102,8 +102,8 @@ fn read(file: &str) -> String {
 fn every_warning_has_a_test_or_a_reason() {
     let rows = rows(&read("tests/e2e/remedies/README.md"));
     let below = SOURCES.iter().flat_map(|file| files_in(file.trim_end_matches(".rs")));
-    let files = Vec::from_iter(below.chain(SOURCES.map(str::to_owned)));
-    let mut all = Vec::from_iter(files.iter().flat_map(|file| gaps(file, &read(file), &rows)));
+    let files: Vec<_> = below.chain(SOURCES.map(str::to_owned)).collect();
+    let mut all: Vec<_> = files.iter().flat_map(|file| gaps(file, &read(file), &rows)).collect();
     let tests: String = [files_in("tests/e2e/remedies"), files_in("tests/e2e")]
         .concat()
         .iter()

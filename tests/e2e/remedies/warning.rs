@@ -30,7 +30,7 @@ impl View {
     fn read(self, at: &Machine) -> Option<Vec<(String, String)>> {
         let pairs = |list: &Value, problem: &str, remedy: &str| {
             let pair = |one: &Value| Some((one[problem].as_str()?.into(), one[remedy].as_str()?.into()));
-            Some(Vec::from_iter(list.as_array()?.iter().filter_map(pair)))
+            Some(list.as_array()?.iter().filter_map(pair).collect::<Vec<_>>())
         };
         match self {
             Self::Doctor => {
@@ -44,7 +44,7 @@ impl View {
             Self::Output(arguments) => {
                 let (_, out, errors) = at.pomona(arguments);
                 let lines = out.lines().chain(errors.lines());
-                Some(Vec::from_iter(lines.map(|line| (line.into(), line.into()))))
+                Some(lines.map(|line| (line.into(), line.into())).collect::<Vec<_>>())
             }
         }
     }
@@ -76,9 +76,10 @@ impl View {
 impl Warning {
     /// The commands in backticks; a remedy without any is one command.
     pub(super) fn commands(&self) -> Vec<String> {
-        match self.remedy.contains('`') {
-            true => Vec::from_iter(self.remedy.split('`').skip(1).step_by(2).map(str::to_owned)),
-            false => vec![self.remedy.clone()],
+        if self.remedy.contains('`') {
+            self.remedy.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>()
+        } else {
+            vec![self.remedy.clone()]
         }
     }
 
@@ -125,7 +126,7 @@ pub(super) fn run(at: &mut Machine, line: &str) -> String {
     println!("$ {line}");
     let words = shell_words(line);
     // Tests that meet `sudo` run as root.
-    let words = Vec::from_iter(words.iter().map(String::as_str).skip_while(|word| *word == "sudo"));
+    let words: Vec<_> = words.iter().map(String::as_str).skip_while(|word| *word == "sudo").collect();
     let Some((&"pomona", arguments)) = words.split_first() else {
         let mut other = at.program(words[0]);
         let settings = at.command(&[]);
@@ -158,5 +159,5 @@ fn shell_words(line: &str) -> Vec<String> {
     let mut shell = Command::new("sh");
     let split = shell.arg("-c").arg(format!("printf '%s\\n' {line}")).output().unwrap();
     assert!(split.status.success(), "a shell cannot read `{line}`");
-    Vec::from_iter(String::from_utf8_lossy(&split.stdout).lines().map(str::to_owned))
+    String::from_utf8_lossy(&split.stdout).lines().map(str::to_owned).collect::<Vec<_>>()
 }

@@ -22,7 +22,7 @@ fn complete(port: u16, model: &str) -> u16 {
 fn is_parked(machine: &Machine, model: &str) -> bool {
     let rows = machine.pomona(&["ps"]).1;
     rows.lines().any(|row| {
-        let cells = Vec::from_iter(row.split_whitespace());
+        let cells: Vec<_> = row.split_whitespace().collect();
         cells.first() == Some(&model) && row.contains("not loaded") && cells.last() == Some(&"1")
     })
 }

@@ -183,9 +183,10 @@ impl<P: Copy + Eq> Answer<P> {
                 vec![Effect::Open(place, number, request)]
             }
             None if now >= self.since + timeout => {
-                let failure = match self.too_large {
-                    true => Failure::TooLarge { needed: 0, budget: 0 },
-                    false => Failure::Overloaded { detail: "no free place".into(), retry_after_s: 5 },
+                let failure = if self.too_large {
+                    Failure::TooLarge { needed: 0, budget: 0 }
+                } else {
+                    Failure::Overloaded { detail: "no free place".into(), retry_after_s: 5 }
                 };
                 vec![Effect::End(number, GenerationEvent::Failed(failure), self.moves)]
             }

@@ -82,10 +82,7 @@ pub fn seeds_of(hours: f64, first: u64) -> u64 {
 
 /// One seed's run, and what broke in it.
 pub fn run_one(seed: u64) -> (World, Vec<String>) {
-    let world = match is_of_gates(seed) {
-        true => gates::run(seed / OF_GATES),
-        false => trouble::run(seed),
-    };
+    let world = if is_of_gates(seed) { gates::run(seed / OF_GATES) } else { trouble::run(seed) };
     let broken = trouble::broken(&world);
     (world, broken)
 }

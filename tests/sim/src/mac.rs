@@ -216,15 +216,14 @@ impl Mac {
         let kv_bytes = work.kv_bytes as f64 + work.moved as f64;
         let kv = kv_bytes / (MEASURED_WEIGHTS * kind.decode_tok_s.value);
         let decode = active * f64::from(work.rows) * row + kv;
-        let (slow_prefill, slow_decode) = match self.hot {
-            true => (kind.slow_prefill.value, kind.slow_decode.value),
-            false => (1.0, 1.0),
-        };
+        let (slow_prefill, slow_decode) =
+            if self.hot { (kind.slow_prefill.value, kind.slow_decode.value) } else { (1.0, 1.0) };
         let beside = if self.person.builds { BESIDE_BUILD } else { 1.0 };
         let prefills = prompt > weights;
-        let seconds = match prefills {
-            true => (prompt / slow_prefill + decode / slow_decode) / beside,
-            false => (weights + decode) / slow_decode / beside,
+        let seconds = if prefills {
+            (prompt / slow_prefill + decode / slow_decode) / beside
+        } else {
+            (weights + decode) / slow_decode / beside
         };
         let cold = if prefills { kind.prefill_w.value } else { kind.decode_w.value };
         let slow = if prefills { slow_prefill } else { slow_decode };
@@ -237,9 +236,8 @@ impl Mac {
     pub fn pass(&mut self, milliseconds: u64, engine_joules: f64) {
         let seconds = milliseconds as f64 / 1000.0;
         let kind = &self.kind;
-        let beyond_idle = |is_so: bool, watts: &Number| match is_so {
-            true => (watts.value - kind.idle_w.value).max(0.0),
-            false => 0.0,
+        let beyond_idle = |is_so: bool, watts: &Number| {
+            if is_so { (watts.value - kind.idle_w.value).max(0.0) } else { 0.0 }
         };
         let person = self.person.watts
             + beyond_idle(self.person.builds, &kind.build_w)
@@ -256,9 +254,10 @@ impl Mac {
             self.found = (self.person.builds, 0.0);
         }
         let full = kind.battery_wh.value * 3600.0;
-        self.battery = match self.person.unplugged {
-            true => (self.battery - joules).max(0.0),
-            false => (self.battery + joules).min(full),
+        self.battery = if self.person.unplugged {
+            (self.battery - joules).max(0.0)
+        } else {
+            (self.battery + joules).min(full)
         };
         // What does not fit is swapped out, and stays there until the memory is needed less.
         let over = (self.used() - self.total()).max(0.0);
@@ -325,10 +324,7 @@ impl Mac {
         let bytes = |bytes: f64| Reading::Measured(Bytes(bytes.max(0.0) as u64));
         let person = &self.person;
         let is_laptop = self.kind.role == MachineRole::Laptop;
-        let supply = match person.unplugged {
-            true => Supply::Battery,
-            false => Supply::Mains,
-        };
+        let supply = if person.unplugged { Supply::Battery } else { Supply::Mains };
         let of_total = |percent| f64::from(percent) * self.total() / 100.0;
         let resident = self.overrides.resident.map_or(self.engine_bytes, of_total);
         let memory = (self.total(), self.total() - self.used());

@@ -28,7 +28,7 @@ pub fn models() -> [ModelRecord; 2] {
 pub fn world(seed: u64, macs: Vec<(MachineRole, Vec<ModelRecord>)>) -> World {
     #[expect(clippy::expect_used, reason = "a test holds it")]
     let kinds = kinds(DATA).expect("the data file is as described");
-    let roles = Vec::from_iter(macs.iter().map(|(role, _)| *role));
+    let roles: Vec<_> = macs.iter().map(|(role, _)| *role).collect();
 
     let mut nodes = Vec::new();
     for (number, (role, stored)) in macs.into_iter().enumerate() {

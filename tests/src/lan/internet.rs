@@ -96,7 +96,7 @@ impl Drop for Internet {
 }
 
 fn configure(name: &str, line: &str) {
-    run(name, "ip", &Vec::from_iter(line.split(' ')));
+    run(name, "ip", &line.split(' ').collect::<Vec<_>>());
 }
 
 fn run(name: &str, program: &str, arguments: &[&str]) {

@@ -143,7 +143,7 @@ fn measure(folder: &Folder, options: &Options, rounds: usize) -> anyhow::Result<
 fn time_steps(folder: &Folder, options: &Options, rounds: usize, out: &Path) -> anyhow::Result<Value> {
     let mut raw = resume(out)?;
     let conditions = json!({ "rounds": rounds, "commit": figures::commit() });
-    folder.prepare(&Vec::from_iter(options.models.iter().map(String::as_str)))?;
+    folder.prepare(&options.models.iter().map(String::as_str).collect::<Vec<_>>())?;
     for model in &options.models {
         for context in options.contexts() {
             let name = Workload::Context(context).name();
@@ -242,7 +242,7 @@ impl Run<'_> {
                 "note": note,
             });
             let (results, notes) = (summary::figures(&self.raw), summary::notes(&self.raw));
-            let notes = Vec::from_iter(notes.iter().map(String::as_str));
+            let notes: Vec<_> = notes.iter().map(String::as_str).collect();
             figures::write(&self.out, "gpu", &notes, &results, &self.raw)?;
         }
         Ok(())

@@ -178,7 +178,7 @@ fn start_peer(packages: &Path, weights: &Path, log: &Path) -> anyhow::Result<(Se
 fn rewrite() -> Workload {
     let renamed = FILE.replace(OLD_NAME, NEW_NAME);
     // A line break and the next indent are one token, so a prompt that ended in a bare one would end the file.
-    let begun = Vec::from_iter(renamed.lines().take(BEGUN_LINES)).join("\n");
+    let begun = renamed.lines().take(BEGUN_LINES).collect::<Vec<_>>().join("\n");
     let prompt = format!(
         "<|im_start|>user\nIn this file, rename `{OLD_NAME}` to `{NEW_NAME}`. Reply with the whole file and nothing else.\n\n\
          ```python\n{FILE}```<|im_end|>\n<|im_start|>assistant\n```python\n{begun}"

@@ -144,7 +144,7 @@ mod tests {
         shell.args(["-c", &script]).env("POMONA_URL", "http://installed").env("POMONA_STATE", "/installed");
         let printed = crate::commands::output("sh", &mut shell).unwrap();
 
-        let ours = Vec::from_iter(printed.lines().filter(|line| line.starts_with("POMONA_")));
+        let ours: Vec<_> = printed.lines().filter(|line| line.starts_with("POMONA_")).collect();
         assert_eq!(ours, [format!("POMONA_STATE={STATE}")]);
     }
 }

@@ -87,10 +87,8 @@ pub(super) fn write(build: Build, doc: &Path, libexec: &Path, bundled: &[PathBuf
 }
 
 fn add_mlx(build: Build, licences: &mut Licences) -> anyhow::Result<()> {
-    let (wheels, package) = match build.is_for_mac() {
-        true => (METAL_BUILDS[0].wheels, "mlx_metal"),
-        false => (LINUX_WHEELS, "mlx_cpu"),
-    };
+    let (wheels, package) =
+        if build.is_for_mac() { (METAL_BUILDS[0].wheels, "mlx_metal") } else { (LINUX_WHEELS, "mlx_cpu") };
     let terms = wheels.folder().join(format!("{package}-{MLX_VERSION}.dist-info/licenses"));
     licences.add_folder("mlx", &terms, "MIT, copyright Apple Inc");
     if build.is_for_mac() {

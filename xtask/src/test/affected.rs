@@ -37,7 +37,7 @@ impl TestSelection {
     /// The tests that the differences between a revision and the work tree can affect.
     pub(super) fn since(revision: &str) -> anyhow::Result<Self> {
         let changed = changed_files(&crate::root(), revision)?;
-        let crates = Vec::from_iter(locked_packages()?.iter().filter_map(WorkspaceCrate::of));
+        let crates: Vec<_> = locked_packages()?.iter().filter_map(WorkspaceCrate::of).collect();
 
         // A page also changes the code that includes or reads it.
         let mut files = changed.clone();
@@ -182,7 +182,7 @@ fn changed_files(root: &Path, revision: &str) -> anyhow::Result<Vec<PathBuf>> {
     let differing =
         output("git", git(root).args(["diff", "--name-only", "--no-renames", "-z", commit.trim()]))?;
     let new = output("git", git(root).args(["ls-files", "--others", "--exclude-standard", "-z"]))?;
-    let files = Vec::from_iter(paths(&differing).chain(paths(&new)));
+    let files: Vec<_> = paths(&differing).chain(paths(&new)).collect();
     ensure!(
         !files.is_empty(),
         "no file differs from {revision}, so no test would run: give an older revision"

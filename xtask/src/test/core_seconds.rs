@@ -13,7 +13,7 @@ pub(super) fn read(folder: &Path) -> BTreeMap<String, f64> {
 
 /// A record has three lines: the test's name, and the user and system time of the shell and of its children.
 fn parse(text: &str) -> Vec<(String, f64)> {
-    let lines = Vec::from_iter(text.lines());
+    let lines: Vec<_> = text.lines().collect();
     let record = |lines: &[&str]| {
         let children: Option<f64> = lines[2].split_whitespace().map(seconds).sum();
         Some((lines[0].to_owned(), children?))
@@ -48,7 +48,7 @@ mod tests {
         script.env("NEXTEST_BINARY_ID", "e2e").env("NEXTEST_TEST_NAME", "join::once");
 
         assert_eq!(script.status()?.code(), Some(101));
-        assert_eq!(Vec::from_iter(read(folder.path()).into_keys()), ["e2e join::once"]);
+        assert_eq!(read(folder.path()).into_keys().collect::<Vec<_>>(), ["e2e join::once"]);
         Ok(())
     }
 }

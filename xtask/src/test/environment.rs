@@ -42,7 +42,7 @@ mod tests {
         let all =
             pomona_cluster_config::variable_names().chain(["POMONA_URL", "POMONA_API_KEY", "POMONA_CONFIG"]);
 
-        let kept = Vec::from_iter(all.filter(|name| !is_setting(name)));
+        let kept: Vec<_> = all.filter(|name| !is_setting(name)).collect();
 
         assert_eq!(kept, ENGINE_PATHS);
         assert!(!is_setting("POMONA_TEST_SEED") && !is_setting("PATH"));

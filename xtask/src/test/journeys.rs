@@ -44,9 +44,6 @@ pub(super) fn install_sshd() -> anyhow::Result<()> {
 
 fn install(tools: &[(&str, &str)]) -> anyhow::Result<()> {
     let missing = tools.iter().filter(|(_, file)| !Path::new(file).exists());
-    let packages = Vec::from_iter(missing.map(|(package, _)| *package));
-    match packages.is_empty() {
-        true => Ok(()),
-        false => apt::install(&packages),
-    }
+    let packages: Vec<_> = missing.map(|(package, _)| *package).collect();
+    if packages.is_empty() { Ok(()) } else { apt::install(&packages) }
 }

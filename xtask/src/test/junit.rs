@@ -19,8 +19,8 @@ pub(super) fn failures(xml: &str) -> Vec<String> {
         let text = case.split_once("<failure")?.1.split_once('>')?.1.split_once("</failure>")?.0;
         let text = ENTITIES.iter().fold(text.to_owned(), |text, (entity, sign)| text.replace(entity, sign));
 
-        let mut lines =
-            Vec::from_iter(text.lines().map(|line| String::from_iter(line.chars().take(LINE_CHARS))));
+        let mut lines: Vec<_> =
+            text.lines().map(|line| line.chars().take(LINE_CHARS).collect::<String>()).collect();
         if lines.len() > 2 * END_LINES {
             lines.splice(END_LINES..lines.len() - END_LINES, ["…".to_owned()]);
         }

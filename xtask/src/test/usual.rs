@@ -87,9 +87,10 @@ impl UsualTests<'_> {
         }
 
         let mut long = LONG_TESTS.to_vec();
-        match self.is_full {
-            true => tools.add_servers(report)?,
-            false => long.push((selection::SERVERS, "servers")),
+        if self.is_full {
+            tools.add_servers(report)?
+        } else {
+            long.push((selection::SERVERS, "servers"))
         }
         for (group, kind) in long {
             report.skip(group.name, &format!("long; `cargo xtask test {kind}` runs it"));

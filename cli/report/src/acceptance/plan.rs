@@ -130,7 +130,7 @@ impl Plan {
     /// Some of the machines, as a list for people.
     pub fn names(&self, is_named: impl Fn(&NodeId) -> bool) -> String {
         let named = self.machines.iter().filter(|machine| is_named(&machine.id));
-        Vec::from_iter(named.map(|machine| machine.name.as_str())).join(", ")
+        named.map(|machine| machine.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
     pub fn changes_nothing(&self) -> bool {
@@ -139,7 +139,7 @@ impl Plan {
 
     /// The change as it is typed.
     pub fn change_text(&self) -> String {
-        Vec::from_iter(self.change.iter().map(|(name, value)| format!("{name}={value}"))).join(" ")
+        self.change.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
     }
 }
 

@@ -30,7 +30,7 @@ fn verdict_uses_tail_latency_and_per_class_budgets() {
         ("interactive.ttft_ms", 1, &[]),
     ] {
         let checks = judge(&[(budget.into(), limit)].into(), std::slice::from_ref(&pair));
-        assert_eq!(Vec::from_iter(checks.iter().map(|check| check.holds)), expected, "{budget} {limit}");
+        assert_eq!(checks.iter().map(|check| check.holds).collect::<Vec<_>>(), expected, "{budget} {limit}");
     }
 }
 

@@ -35,7 +35,11 @@ fn chart(chart: &Chart) -> String {
         let (label, value, percent) = (escape(&bar.label), grouped(bar.value), 100.0 * length);
         format!(r#"<span>{label}</span><svg aria-hidden="true"><rect class="{class}" width="{percent:.1}%" height="100%"/></svg><span class="number">{value}</span>"#)
     });
-    format!("<figure><figcaption>{}</figcaption>{}</figure>\n", escape(&chart.title), String::from_iter(bars))
+    format!(
+        "<figure><figcaption>{}</figcaption>{}</figure>\n",
+        escape(&chart.title),
+        bars.collect::<String>()
+    )
 }
 
 fn table(table: &Table) -> String {

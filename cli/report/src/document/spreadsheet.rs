@@ -36,7 +36,7 @@ impl Document {
                 out.write_record([""])?;
                 out.write_record([table.name])?;
             }
-            let mut columns = Vec::from_iter(table.columns());
+            let mut columns: Vec<_> = table.columns().collect();
             columns.sort_by_key(|column| position(column));
             out.write_record(columns)?;
             for row in &table.rows {
@@ -67,5 +67,5 @@ fn inert(text: &str) -> String {
         let is_safe = start.starts_with(char::is_alphabetic) && !is_converted;
         if is_safe { part.to_owned() } else { format!("'{part}") }
     };
-    Vec::from_iter(printable(text).split(';').map(guarded)).join(";")
+    printable(text).split(';').map(guarded).collect::<Vec<_>>().join(";")
 }

@@ -124,7 +124,7 @@ mod tests {
         let means_nothing_to_a_shell = |sign: char| sign.is_ascii_alphanumeric() || " -./:@=_".contains(sign);
         for &(_, line) in EXAMPLES {
             assert!(line.chars().all(means_nothing_to_a_shell), "{line}");
-            let parsed = try_parse(&Vec::from_iter(line.split(' ').map(OsString::from)));
+            let parsed = try_parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
 
             let command = command_of(&root, line.trim_start_matches("pomona "));
@@ -139,8 +139,8 @@ mod tests {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         for page in ["docs/start/guide.md", "README.md"] {
             let text = std::fs::read_to_string(repository.join(page)).unwrap();
-            let mut commands =
-                Vec::from_iter(text.split("pomona ").skip(1).map(|rest| command_of(&root, rest)));
+            let mut commands: Vec<_> =
+                text.split("pomona ").skip(1).map(|rest| command_of(&root, rest)).collect();
             commands.retain(|command| command.get_name() != root.get_name());
             assert!(!commands.is_empty(), "{page}");
             for command in commands {

@@ -84,7 +84,7 @@ fn roles_and_classes_complete_to_their_values() {
     for (flag, values) in
         [("--role=", &roles), ("--class=", &classes), ("--allow-class=", &classes), ("--pool=", &pools)]
     {
-        let lines = Vec::from_iter(script.lines().filter(|line| line.contains(flag)));
+        let lines: Vec<_> = script.lines().filter(|line| line.contains(flag)).collect();
         let has_values = |line: &&str| line.contains(&format!(":({values})"));
         assert!(!lines.is_empty() && lines.iter().all(has_values), "{flag} {lines:#?}");
     }
@@ -101,7 +101,7 @@ fn every_promised_command_and_flag_is_still_accepted() {
         for flag in flags {
             let words = command.iter().copied().chain([flag]);
             // It may lack a value or another argument, but is not unknown.
-            let refused = try_parse(&Vec::from_iter(words.map(OsString::from))).err();
+            let refused = try_parse(&words.map(OsString::from).collect::<Vec<_>>()).err();
             let kind = refused.map(|error| error.kind());
             assert_ne!(kind, Some(ErrorKind::UnknownArgument), "{command:?} {flag}");
         }
@@ -126,15 +126,15 @@ fn the_manual_is_found_beside_an_installed_or_a_built_program() {
 /// A trailing `--help` lets clap check every word before it, also in commands with placeholders.
 pub(super) fn assert_parses(command: &str) {
     let words = command.split(['\'', '"']).enumerate().flat_map(|(index, part)| match index % 2 {
-        0 => Vec::from_iter(part.split_whitespace()),
+        0 => part.split_whitespace().collect::<Vec<_>>(),
         _ => vec![part],
     });
     let words = words.take_while(|word| !matches!(*word, ">" | "<" | "|" | "&" | "&&" | "--" | "…"));
-    let mut words = Vec::from_iter(words);
+    let mut words: Vec<_> = words.collect();
     if words.get(1) != Some(&"help") {
         words.push("--help");
     }
-    let error = try_parse(&Vec::from_iter(words.into_iter().map(OsString::from))).unwrap_err();
+    let error = try_parse(&words.into_iter().map(OsString::from).collect::<Vec<_>>()).unwrap_err();
     let is_accepted = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     assert!(is_accepted, "`{command}`: {error}");
 }

@@ -115,7 +115,7 @@ mod tests {
     fn all_commands(parent: &Command) -> Vec<Vec<String>> {
         let with_children = |command: &Command| {
             let rests = all_commands(command).into_iter().chain([Vec::new()]);
-            Vec::from_iter(rests.map(|rest| [vec![command.get_name().to_owned()], rest].concat()))
+            rests.map(|rest| [vec![command.get_name().to_owned()], rest].concat()).collect::<Vec<_>>()
         };
         parent.get_subcommands().flat_map(with_children).collect()
     }
@@ -150,7 +150,7 @@ mod tests {
     fn no_misspelling_leads_to_a_destructive_command() {
         let commands = all_commands(&Arguments::command());
         for name in DESTRUCTIVE {
-            let named = Vec::from_iter(commands.iter().filter(|words| words.last().unwrap() == name));
+            let named: Vec<_> = commands.iter().filter(|words| words.last().unwrap() == name).collect();
             assert!(!named.is_empty(), "{name} is no command");
             for words in named {
                 let tips = advised(&format!("{}x", words.join(" ")));

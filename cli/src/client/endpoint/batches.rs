@@ -141,17 +141,21 @@ impl<'a> BatchClient<'a> {
     }
 
     fn accepted(&self, sent: Result<Response<Body>, ureq::Error>) -> Result<Response<Body>, Failure> {
-        let response = sent.map_err(|error| match self.has_answered.get() {
-            true => Failure::Temporary(self.endpoint.failure(error)),
-            false => Failure::Final(self.endpoint.failure(error)),
+        let response = sent.map_err(|error| {
+            if self.has_answered.get() {
+                Failure::Temporary(self.endpoint.failure(error))
+            } else {
+                Failure::Final(self.endpoint.failure(error))
+            }
         })?;
         self.has_answered.set(true);
         let is_final = response.headers().get("x-should-retry").is_some_and(|value| value == "false");
         let status = response.status();
         let is_temporary = !is_final && (status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS);
-        self.endpoint.checked(response).map_err(match is_temporary {
-            true => Failure::Temporary,
-            false => Failure::Final,
+        self.endpoint.checked(response).map_err(if is_temporary {
+            Failure::Temporary
+        } else {
+            Failure::Final
         })
     }
 

@@ -58,10 +58,13 @@ fn roots(file: &Path) -> anyhow::Result<RootCerts> {
     let read =
         std::fs::File::open(file).and_then(|file| file.take(limits::TLS_FILE_BYTES).read_to_end(&mut pem));
     read.with_context(|| format!("cannot read the root certificate {}", file.display()))?;
-    let certificates = Vec::from_iter(parse_pem(&pem).map_while(Result::ok).filter_map(|item| match item {
-        PemItem::Certificate(certificate) => Some(certificate),
-        _ => None,
-    }));
+    let certificates: Vec<_> = parse_pem(&pem)
+        .map_while(Result::ok)
+        .filter_map(|item| match item {
+            PemItem::Certificate(certificate) => Some(certificate),
+            _ => None,
+        })
+        .collect();
     ensure!(
         !certificates.is_empty(),
         "{} has no certificate: give the file that `pomona tls root` prints, or that the dashboard offers",

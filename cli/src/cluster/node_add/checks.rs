@@ -124,19 +124,17 @@ impl Facts {
         if self.cluster.is_none() && !self.is_coordinator {
             return Ok(Action::Add);
         }
-        let way_out = match self.is_coordinator {
-            true => "join it there with `pomona join TOKEN --replace`",
-            false => "run `pomona leave` there first",
+        let way_out = if self.is_coordinator {
+            "join it there with `pomona join TOKEN --replace`"
+        } else {
+            "run `pomona leave` there first"
         };
         ensure!(
             self.cluster == status.cluster.map(|cluster| cluster.to_string()),
             "{name} belongs to another cluster: {way_out}"
         );
         let node = self.node.filter(|id| status.node(*id).is_some());
-        Ok(match node.is_some() || self.is_coordinator {
-            true => Action::Update(node),
-            false => Action::Add,
-        })
+        Ok(if node.is_some() || self.is_coordinator { Action::Update(node) } else { Action::Add })
     }
 
     /// `pomona update` starts only services again, and replaces only the programs of an installation.
@@ -264,7 +262,7 @@ mod tests {
     /// A Mac with these changes.
     fn facts(changes: &str) -> Facts {
         let lines = MAC.lines().chain(changes.lines());
-        let lines = Vec::from_iter(lines.map(|line| format!("pomona:{line}")));
+        let lines: Vec<_> = lines.map(|line| format!("pomona:{line}")).collect();
         Facts::parse(&format!("sudo=free\nWelcome!\n{}", lines.join("\r\n")))
     }
 

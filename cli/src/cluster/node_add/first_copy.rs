@@ -66,7 +66,7 @@ fn candidates<'a>(models: &'a [PlannedModel], status: &Status, node: &NodeStatus
         let rank = (is_planned, listed.task == Some(ModelTask::Chat), model.used_s);
         (is_planned || is_allowed).then_some((Reverse(rank), model))
     });
-    let mut ranked = Vec::from_iter(ranked);
+    let mut ranked: Vec<_> = ranked.collect();
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, model)| model).collect()
 }
@@ -177,7 +177,7 @@ mod tests {
 
         let found = candidates(&models, &status, &node);
 
-        let names = Vec::from_iter(found.iter().map(|model| model.name.as_str()));
+        let names: Vec<_> = found.iter().map(|model| model.name.as_str()).collect();
         assert_eq!(names, ["planned", "recent", "old", "embedder"]);
     }
 }

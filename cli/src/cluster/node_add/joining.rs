@@ -137,7 +137,7 @@ fn undo(machine: &NewMachine<'_>, changes: &Changes) -> anyhow::Result<()> {
         ("prefix", !facts.has_prefix),
         ("state", !facts.has_state),
     ];
-    let parts = Vec::from_iter(parts.into_iter().filter_map(|(part, is_new)| is_new.then_some(part)));
+    let parts: Vec<_> = parts.into_iter().filter_map(|(part, is_new)| is_new.then_some(part)).collect();
     let sudo = if changes.has_service { facts.sudo } else { Sudo::Free };
     let removed = remote.undo(&parts, sudo);
     // Last: a revoked rented node deletes its membership, and `pomona leave` would no longer remove its service.

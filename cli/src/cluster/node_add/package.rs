@@ -161,7 +161,7 @@ mod tests {
 
         let listed = Command::new("tar").arg("-tzf").arg(&package.archive).output();
         let listed = String::from_utf8(listed.unwrap().stdout).unwrap();
-        let mut files = Vec::from_iter(listed.lines().filter(|line| !line.ends_with('/')));
+        let mut files: Vec<_> = listed.lines().filter(|line| !line.ends_with('/')).collect();
         files.sort_unstable();
         assert_eq!(
             files,

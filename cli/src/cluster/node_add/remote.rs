@@ -170,8 +170,5 @@ fn node_of(output: &Output) -> Option<NodeId> {
 }
 
 fn input_for(sudo: Sudo) -> Input<'static> {
-    match sudo == Sudo::Password && std::io::stdin().is_terminal() {
-        true => Input::Terminal,
-        false => Input::Nothing,
-    }
+    if sudo == Sudo::Password && std::io::stdin().is_terminal() { Input::Terminal } else { Input::Nothing }
 }

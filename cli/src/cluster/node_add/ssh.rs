@@ -240,7 +240,7 @@ fn command_line(words: &[&str]) -> String {
         };
         format!("'{}'", word.chars().map(escape).collect::<String>())
     };
-    Vec::from_iter(words.iter().map(quoted)).join(" ")
+    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
 /// Removes what would control the terminal from another machine's text.

@@ -49,7 +49,7 @@ pub(super) fn run(
     let text = edit(before.text().to_owned()).with_context(unchanged)?;
     let consumers = consumers(&before);
     let readers = consumers.iter().filter(|consumer| consumer.reads_this_file);
-    let others = Vec::from_iter(readers.map(|consumer| &consumer.settings.variables));
+    let others: Vec<_> = readers.map(|consumer| &consumer.settings.variables).collect();
     validate((before.text(), text.as_str()), environment, &others).with_context(unchanged)?;
     let obstacles = obstacles(&before, &text, &consumers);
     // Before the first start, the files and the network may still come.
@@ -130,7 +130,7 @@ fn obstacles(shell: &Shell<'_>, text: &str, consumers: &[Consumer]) -> Vec<Strin
     }
     let running =
         Part::ALL.map(|part| next_start::addresses(part, &settings::running_config(&shell.config, part)));
-    let own_ports = Vec::from_iter(running.as_flattened().iter().map(|(_, address)| address.port()));
+    let own_ports: Vec<_> = running.as_flattened().iter().map(|(_, address)| address.port()).collect();
     let mut found = BTreeSet::new();
     for (part, environment) in readers {
         let [before, after] = [shell.text(), text]
@@ -147,9 +147,10 @@ fn consumers(shell: &Shell<'_>) -> Vec<Consumer> {
         let service = service::settings(&shell.config, part);
         let is_service = service.is_some();
         let settings = service.or_else(|| Settings::of_running(state, part))?;
-        let (name, default) = match is_service {
-            true => (format!("the {part}'s service"), StateFolder::new(state).config_file()),
-            false => (format!("the running {part}"), settings::default_file(shell.environment)),
+        let (name, default) = if is_service {
+            (format!("the {part}'s service"), StateFolder::new(state).config_file())
+        } else {
+            (format!("the running {part}"), settings::default_file(shell.environment))
         };
         let file = settings.file.as_deref().unwrap_or(&default);
         Some(Consumer {
@@ -176,11 +177,12 @@ fn report(
     let written = of_file.settings(after.text(), &without_variables);
     notes.extend(override_notes(keys, after.environment, consumers));
     let idle = no_effect_notes(after, keys, consumers);
-    let restarts = Vec::from_iter(consumers.iter().filter(|one| needs_restart(one, after, keys)));
+    let restarts: Vec<_> = consumers.iter().filter(|one| needs_restart(one, after, keys)).collect();
     if !restarts.is_empty() && idle.len() < keys.len() {
-        notes.push(match restarts.iter().any(|consumer| consumer.is_service) {
-            true => "It takes effect after a restart: `pomona up --service`.".to_owned(),
-            false => "It takes effect after a restart: `pomona down`, then start Pomona again.".to_owned(),
+        notes.push(if restarts.iter().any(|consumer| consumer.is_service) {
+            "It takes effect after a restart: `pomona up --service`.".to_owned()
+        } else {
+            "It takes effect after a restart: `pomona down`, then start Pomona again.".to_owned()
         });
     }
     notes.extend(idle);
@@ -220,9 +222,9 @@ fn report(
 }
 
 fn no_effect_notes(shell: &Shell<'_>, keys: &[String], consumers: &[Consumer]) -> Vec<String> {
-    let parts = Vec::from_iter(consumers.iter().map(|consumer| consumer.part));
+    let parts: Vec<_> = consumers.iter().map(|consumer| consumer.part).collect();
     let machine = MachineFacts::read(&shell.config, &parts);
-    Vec::from_iter(keys.iter().filter_map(|key| no_effect::note(key, &shell.config, &machine)))
+    keys.iter().filter_map(|key| no_effect::note(key, &shell.config, &machine)).collect::<Vec<_>>()
 }
 
 /// Whether the part runs with other values than its next start would give it.
@@ -262,9 +264,10 @@ fn override_notes(keys: &[String], shell: &dyn Environment, consumers: &[Consume
         }
         for key in keys {
             if let Some(variable) = overriding_variable(key, &consumer.settings.variables) {
-                let remedy = match consumer.is_service {
-                    true => format!("`{variable}= pomona up --service` removes it"),
-                    false => "restart without it".to_owned(),
+                let remedy = if consumer.is_service {
+                    format!("`{variable}= pomona up --service` removes it")
+                } else {
+                    "restart without it".to_owned()
                 };
                 notes.push(format!("{variable} overrides {key} in {name}: {remedy}."));
             }

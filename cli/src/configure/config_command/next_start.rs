@@ -54,9 +54,10 @@ pub(super) fn addresses(part: Part, config: &Config) -> [(&'static str, SocketAd
 }
 
 fn try_bind(key: &str, address: SocketAddr) -> io::Result<()> {
-    match key.starts_with("quic") {
-        true => UdpSocket::bind(address).map(drop),
-        false => TcpListener::bind(address).map(drop),
+    if key.starts_with("quic") {
+        UdpSocket::bind(address).map(drop)
+    } else {
+        TcpListener::bind(address).map(drop)
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) fn run(shell: &Shell<'_>, json: bool) -> anyhow::Result<()> {
         Some((part, of_process(state, &settings)?))
     });
     let own = in_effect(&shell.config, shell.text(), shell.environment);
-    let running = Vec::from_iter(running);
+    let running: Vec<_> = running.collect();
     let machine = MachineFacts::read(&shell.config, &[]);
 
     let all = own.iter().chain(running.iter().flat_map(|(_, settings)| settings));
@@ -207,7 +207,7 @@ mod tests {
         let rows = rows(settings(file), &running, &BTreeMap::new());
         let differing = rows.iter().filter(|row| !row.running.is_empty());
         assert_eq!(
-            Vec::from_iter(differing.map(|row| json!([row.key, row.running]))),
+            differing.map(|row| json!([row.key, row.running])).collect::<Vec<_>>(),
             [json!(["node.name", { "node": null }]), json!(["models.m.kv_bits", { "node": 8 }])]
         );
     }
@@ -229,7 +229,7 @@ mod tests {
                  which `pomona slo set batch.queue=VALUE` changes.",
             ]
         );
-        let lines = Vec::from_iter(rows(own, &[], &agreed).iter().map(|row| cells(row).join(" ")));
+        let lines: Vec<_> = rows(own, &[], &agreed).iter().map(|row| cells(row).join(" ")).collect();
         for line in [
             "engine.batch.window_ms 200 cluster, instead of variable MLX_BATCH_BATCH_WINDOW_MS",
             "engine.batch.prefill_chunk 64 file",

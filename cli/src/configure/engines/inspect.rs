@@ -31,13 +31,11 @@ pub(super) struct Inspected {
 /// Adds the scheme, and `/v1` to a URL without a path; the URL as it was given comes second.
 pub(super) fn candidates(url: &str) -> Vec<String> {
     let url = url.trim_end_matches('/');
-    let url = match url.contains("://") {
-        true => url.to_owned(),
-        false => format!("http://{url}"),
-    };
-    match local_address(&url).is_ok_and(|address| address.base.is_empty()) {
-        true => vec![format!("{url}/v1"), url],
-        false => vec![url],
+    let url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
+    if local_address(&url).is_ok_and(|address| address.base.is_empty()) {
+        vec![format!("{url}/v1"), url]
+    } else {
+        vec![url]
     }
 }
 
@@ -78,9 +76,10 @@ pub(super) async fn inspect(
         return Ok(Inspected { url, port, model, name, capacity, fill });
     }
     let error = first_error.context("no address")?;
-    let hint = match error.is_unauthorized() && key_file.is_none() {
-        true => " (it asks for an API key: --key-file)",
-        false => "",
+    let hint = if error.is_unauthorized() && key_file.is_none() {
+        " (it asks for an API key: --key-file)"
+    } else {
+        ""
     };
     Err(error).with_context(|| format!("{url} does not answer as a server of OpenAI's API{hint}"))
 }

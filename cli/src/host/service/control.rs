@@ -25,10 +25,7 @@ impl Installed {
     pub(crate) fn all() -> Vec<Self> {
         let read = |part: Part| {
             let content = definition(part)?;
-            let program = match is_macos() {
-                true => program_in_plist(&content),
-                false => program_in_unit(&content),
-            };
+            let program = if is_macos() { program_in_plist(&content) } else { program_in_unit(&content) };
             Some(Self { part, program: program?, content })
         };
         Part::ALL.into_iter().filter_map(read).collect()
@@ -37,9 +34,10 @@ impl Installed {
     pub(crate) fn has_state(&self, state: &Path) -> bool {
         let state = absolute(state);
         let state = state.to_string_lossy();
-        self.content.contains(&match is_macos() {
-            true => launchd::variable("POMONA_STATE", &state),
-            false => systemd::variable("POMONA_STATE", &state),
+        self.content.contains(&if is_macos() {
+            launchd::variable("POMONA_STATE", &state)
+        } else {
+            systemd::variable("POMONA_STATE", &state)
         })
     }
 }
@@ -53,10 +51,12 @@ pub(crate) fn authorize() -> anyhow::Result<()> {
 
 /// Stops a service, and keeps the system from restarting it until [`start`] or a reboot.
 pub(crate) fn stop(part: Part) -> anyhow::Result<()> {
-    match is_macos() {
+    if is_macos() {
         // It fails if the service is not loaded.
-        true => run(&owned(&["launchctl", "bootout", &target(part)]), true),
-        false => run(&owned(&["systemctl", "stop", &systemd::unit(part)]), false),
+
+        run(&owned(&["launchctl", "bootout", &target(part)]), true)
+    } else {
+        run(&owned(&["systemctl", "stop", &systemd::unit(part)]), false)
     }
 }
 
@@ -74,16 +74,18 @@ pub(crate) fn start(part: Part) -> anyhow::Result<()> {
 
 /// What a user types to start a service whose process has ended.
 pub(crate) fn start_command(part: Part) -> String {
-    match is_macos() {
-        true => format!("sudo launchctl kickstart {}", target(part)),
-        false => format!("sudo systemctl start {}", systemd::unit(part)),
+    if is_macos() {
+        format!("sudo launchctl kickstart {}", target(part))
+    } else {
+        format!("sudo systemctl start {}", systemd::unit(part))
     }
 }
 
 pub(crate) fn remove(part: Part) -> anyhow::Result<()> {
-    match is_macos() {
-        true => stop(part)?,
-        false => run(&owned(&["systemctl", "disable", "--now", &systemd::unit(part)]), true)?,
+    if is_macos() {
+        stop(part)?
+    } else {
+        run(&owned(&["systemctl", "disable", "--now", &systemd::unit(part)]), true)?
     }
     run(&owned(&["rm", "-f", &path(part).to_string_lossy()]), false)?;
     tables::inform(&format!("The service `pomona {part}` is uninstalled."));
@@ -99,10 +101,7 @@ fn target(part: Part) -> String {
 }
 
 fn path(part: Part) -> PathBuf {
-    match is_macos() {
-        true => launchd::path(part),
-        false => systemd::path(part),
-    }
+    if is_macos() { launchd::path(part) } else { systemd::path(part) }
 }
 
 fn definition(part: Part) -> Option<String> {

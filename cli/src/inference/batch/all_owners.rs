@@ -80,10 +80,8 @@ fn select<'a>(ids: impl Iterator<Item = &'a str>, typed: &str) -> anyhow::Result
     let digits = |id: &str| id.rsplit('_').next().unwrap_or_default().to_owned();
     // A prefix alone, or a part of it, names no job.
     let has_digits = !digits(typed).is_empty();
-    let is_match = |id: &&str| match typed.contains('_') {
-        true => id.starts_with(typed),
-        false => digits(id).starts_with(typed),
-    };
+    let is_match =
+        |id: &&str| if typed.contains('_') { id.starts_with(typed) } else { digits(id).starts_with(typed) };
     let mut matching = ids.filter(|id| has_digits && is_match(id));
     let first = matching.next();
     if matching.next().is_some() {

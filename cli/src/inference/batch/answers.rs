@@ -161,10 +161,8 @@ fn begin_csv<'a>(
     properties: &[String],
     out: &'a mut dyn Write,
 ) -> anyhow::Result<csv::Writer<&'a mut dyn Write>> {
-    let (line_end, terminator) = match layout.has_crlf {
-        true => ("\r\n", csv::Terminator::CRLF),
-        false => ("\n", csv::Terminator::Any(b'\n')),
-    };
+    let (line_end, terminator) =
+        if layout.has_crlf { ("\r\n", csv::Terminator::CRLF) } else { ("\n", csv::Terminator::Any(b'\n')) };
     if layout.has_bom {
         write!(out, "\u{feff}")?;
     }
@@ -196,10 +194,7 @@ fn unused_name(name: &str, is_used: impl Fn(&str) -> bool) -> String {
 
 /// Puts an apostrophe before text that a spreadsheet would run as a formula, and changes nothing else.
 fn as_text(text: &str) -> Cow<'_, str> {
-    match text.trim_start().starts_with(['=', '+', '-', '@']) {
-        true => format!("'{text}").into(),
-        false => text.into(),
-    }
+    if text.trim_start().starts_with(['=', '+', '-', '@']) { format!("'{text}").into() } else { text.into() }
 }
 
 fn error_of(result: &str) -> String {
@@ -239,7 +234,7 @@ impl Answer {
 
     /// The cells that are added to a CSV row.
     fn cells(self, properties: &[String]) -> Vec<String> {
-        let mut values = Vec::from_iter(properties.iter().map(|name| self.value[name].clone()));
+        let mut values: Vec<_> = properties.iter().map(|name| self.value[name].clone()).collect();
         if properties.is_empty() {
             values.push(self.value);
         }

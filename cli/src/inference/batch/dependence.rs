@@ -41,7 +41,7 @@ impl Dependence {
 
     /// `coordinators` are as this machine's coordinator lists them.
     fn on_coordinator(coordinators: &[CoordinatorStatus]) -> Self {
-        let voters = Vec::from_iter(coordinators.iter().filter(|one| one.votes));
+        let voters: Vec<_> = coordinators.iter().filter(|one| one.votes).collect();
         let others = voters.iter().filter(|one| !one.this && one.takes_part()).count();
         match coordinators {
             [only] if only.this => Self::OnlyCoordinator,

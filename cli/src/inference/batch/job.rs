@@ -152,7 +152,7 @@ impl Job {
         };
         let machine =
             |machine: &Machine| format!("{} ({})", printable(&machine.name), counted(machine.lines, "row"));
-        let machines = Vec::from_iter(details.machines.iter().map(machine));
+        let machines: Vec<_> = details.machines.iter().map(machine).collect();
         format!(
             "tokens    {} in ({} cached), {} out\nenergy    {}\ncost      {cost}\nmachines  {}",
             details.input_tokens,

@@ -36,7 +36,7 @@ pub(super) struct Prompt {
 impl Prompt {
     fn request(&self, row: &Row, text: &str) -> Value {
         let system = self.system.iter().map(|text| json!({ "role": "system", "content": text }));
-        let messages = Vec::from_iter(system.chain([json!({ "role": "user", "content": text })]));
+        let messages: Vec<_> = system.chain([json!({ "role": "user", "content": text })]).collect();
         let max_tokens = self.max_tokens.unwrap_or(DEFAULT_MAX_TOKENS);
         let mut body = json!({ "model": self.model, "messages": messages, "max_tokens": max_tokens });
         if let Some(temperature) = self.temperature {
@@ -183,7 +183,7 @@ impl<W: Write> Conversion<'_, W> {
             has_crlf: source.has_crlf,
         })))?;
         header.read_rows(source.lines()?, |row| {
-            let values = Vec::from_iter(bound.iter().map(|index| row.cells[*index].clone()));
+            let values: Vec<_> = bound.iter().map(|index| row.cells[*index].clone()).collect();
             self.add(row, &values)
         })?;
         ensure!(

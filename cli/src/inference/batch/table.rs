@@ -36,8 +36,8 @@ impl Header {
             let mut records = Records::new(source.lines()?, delimiter);
             // An error may come from the wrong delimiter. A real one recurs when the rows are read.
             let rows = std::iter::from_fn(|| records.next_filled().ok().flatten());
-            let rows = Vec::from_iter(rows.skip(usize::from(declared.is_some())).take(HEADER_SEARCH_ROWS));
-            let widths = Vec::from_iter(rows.iter().map(|row| row.cells.len()));
+            let rows: Vec<_> = rows.skip(usize::from(declared.is_some())).take(HEADER_SEARCH_ROWS).collect();
+            let widths: Vec<_> = rows.iter().map(|row| row.cells.len()).collect();
             for (index, row) in rows.into_iter().enumerate() {
                 let matches = template.map_or(0, |template| template.matches(&row.cells));
                 let filled = row.cells.iter().filter(|cell| !cell.trim().is_empty()).count();

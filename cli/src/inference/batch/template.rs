@@ -47,7 +47,7 @@ impl Template {
     pub(super) fn matches(&self, columns: &[String]) -> usize {
         let names = self.parts.iter().map(|(_, name)| name);
         let known = names.filter(|name| !positions(columns, name).is_empty());
-        BTreeSet::from_iter(known).len()
+        known.collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the index of each placeholder's column, if there is one.
@@ -97,19 +97,19 @@ impl Template {
 
 /// Columns with exactly this name, or else those that differ only in case and spacing.
 fn positions(columns: &[String], name: &str) -> Vec<usize> {
-    let exact = Vec::from_iter((0..columns.len()).filter(|index| columns[*index] == name));
+    let exact: Vec<_> = (0..columns.len()).filter(|index| columns[*index] == name).collect();
     if !exact.is_empty() {
         return exact;
     }
-    let folded = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ").to_lowercase();
+    let folded = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
     let name = folded(name);
-    Vec::from_iter((0..columns.len()).filter(|index| folded(&columns[*index]) == name))
+    (0..columns.len()).filter(|index| folded(&columns[*index]) == name).collect::<Vec<_>>()
 }
 
 fn listed(columns: &[String]) -> String {
     let names = columns.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
-    let shown = names.take(MAX_LISTED).map(|name| String::from_iter(name.chars().take(60)));
-    pomona_report::document::printable(&Vec::from_iter(shown).join(", "))
+    let shown = names.take(MAX_LISTED).map(|name| name.chars().take(60).collect::<String>());
+    pomona_report::document::printable(&shown.collect::<Vec<_>>().join(", "))
 }
 
 #[cfg(test)]
@@ -117,10 +117,10 @@ mod tests {
     use super::*;
 
     fn filled(template: &str, columns: &[&str], cells: &[&str]) -> anyhow::Result<String> {
-        let owned = |texts: &[&str]| Vec::from_iter(texts.iter().map(|text| (*text).to_owned()));
+        let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let template = Template::parse(template)?;
         let bound = template.bind(&owned(columns))?;
-        let values = Vec::from_iter(bound.iter().map(|index| cells[*index].to_owned()));
+        let values: Vec<_> = bound.iter().map(|index| cells[*index].to_owned()).collect();
         Ok(template.fill(&values).unwrap_or_default())
     }
 

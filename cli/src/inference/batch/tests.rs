@@ -73,7 +73,7 @@ fn untidy_csv_gives_the_same_rows() {
 
 #[test]
 fn other_encodings_come_back_as_marked_utf8() {
-    let utf16 = |unit: fn(u16) -> [u8; 2], text: &str| Vec::from_iter(text.encode_utf16().flat_map(unit));
+    let utf16 = |unit: fn(u16) -> [u8; 2], text: &str| text.encode_utf16().flat_map(unit).collect::<Vec<_>>();
     for file in [
         format!("\u{feff}{PLAIN}").into_bytes(),
         utf16(u16::to_le_bytes, &format!("\u{feff}{PLAIN}")),
@@ -149,7 +149,7 @@ fn cells_come_back_unchanged() {
         for end in ["\n", "\r\n", "\r"] {
             let out = answered_text(&format!("t,u,n{end}a,{typed},1{end}b,x,2\"{end}"), "{t}");
             let records = csv::Reader::from_reader(out.as_bytes()).into_records();
-            let rows = Vec::from_iter(records.map(Result::unwrap));
+            let rows: Vec<_> = records.map(Result::unwrap).collect();
             assert_eq!(rows[0], vec!["a", cell, "1", "a", ""], "{out:?}");
             assert_eq!(rows[1], vec!["b", "x", "2\"", "b", ""], "{out:?}");
         }
@@ -197,7 +197,7 @@ fn rows_files_of_0_3_0_are_read() {
 #[test]
 fn requests_are_on_the_lines_of_their_rows() {
     let (requests, _) = convert(b"Title\nt,n\n\"a\nb\",1\n\nc,2\n", &prompt("{t}", None)).unwrap();
-    let filled = Vec::from_iter(requests.lines().map(|line| !line.is_empty()));
+    let filled: Vec<_> = requests.lines().map(|line| !line.is_empty()).collect();
     assert_eq!(filled, [false, false, true, false, false, true]);
 }
 

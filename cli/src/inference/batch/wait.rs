@@ -50,7 +50,7 @@ fn describe(job: &Job, left_s: Option<u64>) -> String {
         (counts.failed > 0).then(|| format!("{} failed", counts.failed)),
         state,
     ];
-    Vec::from_iter(parts.into_iter().flatten()).join(", ")
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// Measures from the first finished rows, because a job may wait long for its model.

@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn lines_lose_only_their_endings() {
         let mut input = &b" a \r\n\nb"[..];
-        let lines = Vec::from_iter(std::iter::from_fn(|| line(&mut input).unwrap()));
+        let lines: Vec<_> = std::iter::from_fn(|| line(&mut input).unwrap()).collect();
         assert_eq!(lines, [" a ", "", "b"]);
     }
 }

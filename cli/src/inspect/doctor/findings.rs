@@ -137,10 +137,8 @@ fn tls(facts: &Facts) -> Option<Finding> {
         Ok(certificate) => certificate,
         Err(why) => return Some(finding(Level::Bad, what, why.as_str(), advice)),
     };
-    let hosts = match certificate.hosts.is_empty() {
-        true => "addresses only".to_owned(),
-        false => certificate.hosts.join(", "),
-    };
+    let hosts =
+        if certificate.hosts.is_empty() { "addresses only".to_owned() } else { certificate.hosts.join(", ") };
     Some(match certificate.left {
         None => good(what, format!("for {hosts}; issued on this machine")),
         Some(left) if left.is_zero() => finding(Level::Bad, what, format!("for {hosts}; expired"), advice),
@@ -363,10 +361,12 @@ fn server((program, url): &(&'static str, String)) -> Finding {
 fn services(facts: &Facts) -> Vec<Finding> {
     let what = "service";
     if facts.services.is_empty() {
-        let advice = match facts.setup.coordinator.is_running && !facts.setup.node.is_running {
-            true => "`pomona coordinator install-service`",
+        let advice = if facts.setup.coordinator.is_running && !facts.setup.node.is_running {
+            "`pomona coordinator install-service`"
+        } else {
             // Unlike `install-service`, it takes over from a process in the foreground.
-            false => "`pomona up --service`",
+
+            "`pomona up --service`"
         };
         if facts.is_single_mac() {
             return vec![good(what, format!("none; {advice} starts Pomona with the machine"))];

@@ -26,7 +26,7 @@ pub(super) fn of(facts: &Facts) -> Value {
         facts.coordinators.iter().map(|(_, trip)| Some(trip.as_ref().ok()?.as_secs_f64() * 1e3));
     let part = |part: PartState| json!({ "is_service": part.is_service, "is_running": part.is_running });
     json!({
-        "checks": Vec::from_iter(checks),
+        "checks": checks.collect::<Vec<_>>(),
         "network_check": facts.network.as_ref().map(network),
         FIRST_START: facts.selftest,
         "coordinator": facts.is_coordinator.then(|| part(facts.setup.coordinator)),
@@ -35,9 +35,9 @@ pub(super) fn of(facts: &Facts) -> Value {
         "is_laptop": facts.is_laptop,
         "sleep_minutes": facts.sleep_minutes,
         "disk_free_bytes": facts.disk_free,
-        "ports": Vec::from_iter(ports),
-        "other_servers": Vec::from_iter(facts.servers.iter().map(|(program, _)| *program)),
-        "coordinator_round_trips_ms": Vec::from_iter(round_trips),
+        "ports": ports.collect::<Vec<_>>(),
+        "other_servers": facts.servers.iter().map(|(program, _)| *program).collect::<Vec<_>>(),
+        "coordinator_round_trips_ms": round_trips.collect::<Vec<_>>(),
         "coordinators_seen_over_mdns": facts.sightings.as_ref().map(Vec::len),
         "cluster": facts.status.iter().flatten().next().map(cluster),
         "own_node": facts.own.as_ref().map(own_node),
@@ -50,14 +50,14 @@ fn network(check: &NetworkCheck) -> Value {
         let refusal = subnet.refusal.as_ref();
         json!({ "is_allowed": subnet.has_sent, "errno": refusal.and_then(|refusal| refusal.errno) })
     });
-    Value::from_iter(results)
+    results.collect::<Value>()
 }
 
 fn cluster(status: &Status) -> Value {
     json!({
         "coordinators": status.coordinators.len(),
         "has_leader": status.raft.leader.is_some(),
-        "nodes": Vec::from_iter(status.nodes.iter().map(node)),
+        "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),
         "models": status.models.len(),
         "loaded_models": status.loaded.len(),
     })

@@ -36,6 +36,6 @@ pub(super) fn lines(
 
 fn left_out(nodes: &[&NodeStatus]) -> String {
     let groups = nodes.chunk_by(|one, next| one.state_name() == next.state_name());
-    let counts = Vec::from_iter(groups.map(|group| format!("{} {}", group.len(), group[0].state_name())));
+    let counts: Vec<_> = groups.map(|group| format!("{} {}", group.len(), group[0].state_name())).collect();
     format!("and {} more: {}", nodes.len(), counts.join(", "))
 }

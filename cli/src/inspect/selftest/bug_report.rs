@@ -60,7 +60,7 @@ impl<'a> BugReport<'a> {
         names.extend(records.iter().flat_map(|record| record.models.iter().cloned()));
 
         let models = Machine::of(machine).models_folder();
-        let tuning = Vec::from_iter(records.iter().map(|record| tuning(record, &models, &names)));
+        let tuning: Vec<_> = records.iter().map(|record| tuning(record, &models, &names)).collect();
         let mut report = Self { path, doctor: Value::Null, tuning, names };
         report.write(json!({ "passed": false, "error": "it has not begun", "steps": [] }))?;
         if let Some(config) = config {
@@ -76,7 +76,7 @@ impl<'a> BugReport<'a> {
     pub(super) fn finish(self, report: &Report, error: Option<&anyhow::Error>) -> anyhow::Result<()> {
         let report = serde_json::to_value(report)?;
         let steps = report["steps"].as_array().into_iter().flatten();
-        let steps = Vec::from_iter(steps.map(|whole| step(whole, &self.names)));
+        let steps: Vec<_> = steps.map(|whole| step(whole, &self.names)).collect();
         let passed = error.is_none() && report["passed"] == true;
         let mut error = json!(error.map(ToString::to_string));
         redact(&mut error, &self.names);
@@ -125,7 +125,7 @@ fn tuning(record: &TuningRecord, models: &Path, names: &[String]) -> Value {
     let mut verdicts = json!(record.verdicts);
     redact(&mut verdicts, names);
     json!({
-        "key": record.key, "models": Vec::from_iter(record.models.iter().map(sizes)),
+        "key": record.key, "models": record.models.iter().map(sizes).collect::<Vec<_>>(),
         "in_use": record.in_use, "pending": record.pending, "verdicts": verdicts,
         "running": record.running, "crashes": record.crashes, "step_times": record.step_times,
     })

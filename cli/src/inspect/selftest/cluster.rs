@@ -127,7 +127,7 @@ impl Cluster {
 
     pub(super) fn last_log_lines(&self) -> Vec<String> {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
-        let lines = Vec::from_iter(log.lines().map(str::to_owned));
+        let lines: Vec<_> = log.lines().map(str::to_owned).collect();
         lines[lines.len().saturating_sub(LOG_LINES)..].to_vec()
     }
 }

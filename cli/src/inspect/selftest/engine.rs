@@ -100,10 +100,11 @@ impl Partial {
         for name in unchecked {
             *blocks.entry(block_of(name)).or_default() += 1;
         }
-        let counts = Vec::from_iter(blocks.iter().map(|(block, count)| format!("{block} ({count})")));
-        let advice = match compiles_slowly {
-            true => "MLX compiles kernels at their first use and keeps them, so the next run gets further",
-            false => "end other programs that use the GPU, and try again",
+        let counts: Vec<_> = blocks.iter().map(|(block, count)| format!("{block} ({count})")).collect();
+        let advice = if compiles_slowly {
+            "MLX compiles kernels at their first use and keeps them, so the next run gets further"
+        } else {
+            "end other programs that use the GPU, and try again"
         };
         let mut finding = judge(result);
         if finding.verdict == Verdict::Passed {
@@ -125,7 +126,7 @@ fn block_of(check: &str) -> &str {
 }
 
 fn judge(result: &EngineSelftest) -> Finding {
-    let failed = Vec::from_iter(result.checks.iter().filter(|check| !check.passed));
+    let failed: Vec<_> = result.checks.iter().filter(|check| !check.passed).collect();
     let (count, device, mlx) = (result.checks.len(), &result.device, &result.mlx_version);
     let finding = if failed.is_empty() && count > 0 {
         Finding::passed(format!("{count} checks agree with their references on {device}, MLX {mlx}"))
@@ -171,8 +172,8 @@ fn details(result: &EngineSelftest) -> serde_json::Value {
         "mlx_version": result.mlx_version,
         "gpu_limit": result.gpu_limit,
         "wrong_paths": result.wrong_paths(),
-        "failed": Vec::from_iter(result.checks.iter().filter(|check| !check.passed)),
-        "passed": Vec::from_iter(passed),
+        "failed": result.checks.iter().filter(|check| !check.passed).collect::<Vec<_>>(),
+        "passed": passed.collect::<Vec<_>>(),
     })
 }
 

@@ -66,9 +66,9 @@ fn judge(sensors: &[Sensor]) -> Finding {
         return Finding::failed(format!("{name} is unavailable, and placement needs it"));
     }
     let read = |sensor: &Sensor| Some(format!("{} {}", sensor.name, sensor.value.as_ref()?));
-    let mut found = Vec::from_iter(sensors.iter().filter_map(read)).join(", ");
+    let mut found = sensors.iter().filter_map(read).collect::<Vec<_>>().join(", ");
     let unavailable = sensors.iter().filter(|sensor| sensor.value.is_none());
-    let unavailable = Vec::from_iter(unavailable.map(|sensor| sensor.name));
+    let unavailable: Vec<_> = unavailable.map(|sensor| sensor.name).collect();
     if !unavailable.is_empty() {
         found = format!("{found}\nunavailable: {}", unavailable.join(", "));
     }

@@ -37,7 +37,7 @@ pub(crate) fn write(folder: &Path) -> io::Result<()> {
         "tie_word_embeddings": false,
     });
     let ids = LETTERS.chars().zip(0_u32..);
-    let vocab = Map::from_iter(ids.map(|(letter, id)| (letter.to_string(), id.into())));
+    let vocab: Map<_, _> = ids.map(|(letter, id)| (letter.to_string(), id.into())).collect();
     let tokenizer = json!({
         "version": "1.0", "added_tokens": [], "decoder": { "type": "Fuse" },
         "model": { "type": "BPE", "vocab": vocab, "merges": [] },

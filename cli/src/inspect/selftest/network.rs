@@ -31,7 +31,7 @@ pub(super) async fn loopback(folder: &Path) -> anyhow::Result<Finding> {
     let authority = Authority::open_or_create(&folder.join("authority"), ClusterId::from_bits(1))?;
     let server = Endpoint::server(any_port, authority.issue(Role::Coordinator(1))?)?;
     let client = Endpoint::client(any_port, authority.issue(Role::Node(NodeId::from_bits(1)))?)?;
-    let payload = Vec::from_iter((0..PAYLOAD_BYTES).map(|at| (at % 251) as u8));
+    let payload: Vec<_> = (0..PAYLOAD_BYTES).map(|at| (at % 251) as u8).collect();
     let send = async {
         let session = client.dial(server.local_address()?, Purpose::Control).await?;
         let (mut sender, _receiver) = session.open().await?;
@@ -62,9 +62,11 @@ pub(super) async fn coordinators(config: &Config) -> anyhow::Result<Finding> {
     }
     let addresses = match &membership {
         Some(membership) => membership.coordinators.clone(),
-        None => {
-            BTreeSet::from_iter(resolve(&config.coordinators, LOOKUP_TIMEOUT).into_iter().flatten().flatten())
-        }
+        None => resolve(&config.coordinators, LOOKUP_TIMEOUT)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect::<BTreeSet<_>>(),
     };
     if addresses.is_empty() {
         return Ok(Finding::skipped("this machine knows of no remote coordinator"));
@@ -77,7 +79,7 @@ pub(super) async fn coordinators(config: &Config) -> anyhow::Result<Finding> {
 }
 
 fn combined(results: &[Finding]) -> Finding {
-    let found = Vec::from_iter(results.iter().map(|result| result.found.as_str())).join("\n");
+    let found = results.iter().map(|result| result.found.as_str()).collect::<Vec<_>>().join("\n");
     let has = |verdict| results.iter().any(|result| result.verdict == verdict);
     match (has(Verdict::Passed), has(Verdict::Failed)) {
         (true, _) => Finding::passed(found),
@@ -129,9 +131,10 @@ pub(super) async fn mdns(config: &Config) -> anyhow::Result<Finding> {
 
 /// A machine that is offline passes the self-test.
 fn refused(error: &SendError) -> Finding {
-    let finding = match error.may_be_denied() {
-        true => Finding::failed(error.to_string()),
-        false => Finding::skipped(error.to_string()),
+    let finding = if error.may_be_denied() {
+        Finding::failed(error.to_string())
+    } else {
+        Finding::skipped(error.to_string())
     };
     finding.with(json!({ "errno": error.errno() }))
 }

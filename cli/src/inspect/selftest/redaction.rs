@@ -16,7 +16,7 @@ pub(super) fn redact(value: &mut Value, names: &[String]) {
     match value {
         Value::String(text) => {
             let lines = text.lines().map(|line| without_addresses(&without_paths(line)));
-            *text = without_names(Vec::from_iter(lines).join("\n"), names);
+            *text = without_names(lines.collect::<Vec<_>>().join("\n"), names);
         }
         Value::Array(values) => values.iter_mut().for_each(|value| redact(value, names)),
         Value::Object(fields) => fields.values_mut().for_each(|value| redact(value, names)),
@@ -60,7 +60,7 @@ fn without_addresses(line: &str) -> String {
 }
 
 fn without_names(mut text: String, names: &[String]) -> String {
-    let mut names = Vec::from_iter(names.iter().filter(|name| !name.is_empty()));
+    let mut names: Vec<_> = names.iter().filter(|name| !name.is_empty()).collect();
     // A short name may be a part of a longer one.
     names.sort_by_key(|name| Reverse(name.len()));
     for name in names {

@@ -59,7 +59,7 @@ async fn chat(cluster: &Cluster, references: &mut Vec<Reference>) -> anyhow::Res
         let (endpoint, prompt) = (cluster.endpoint(), answers::prompt(seed, tokens));
         references.push(spawn_blocking(move || Reference::ask(&endpoint, prompt)).await??);
     }
-    let count = BTreeSet::from_iter(references.iter().map(Reference::text)).len();
+    let count = references.iter().map(Reference::text).collect::<BTreeSet<_>>().len();
     ensure!(count == references.len(), "different prompts get the same answer");
     Ok(Finding::passed(format!("{count} prompts get {count} different answers")))
 }
@@ -93,11 +93,12 @@ async fn batch(cluster: &Cluster, references: &[Reference]) -> anyhow::Result<Fi
 fn batch_finding(before: &ClassReport, after: &ClassReport, agreed: usize) -> Finding {
     let steps = after.batch_size.count().saturating_sub(before.batch_size.count());
     let rows_per_step = (after.batch_size.sum() - before.batch_size.sum()) / steps.max(1) as f64;
-    let finding = match rows_per_step > 1.0 {
-        true => Finding::passed(format!(
+    let finding = if rows_per_step > 1.0 {
+        Finding::passed(format!(
             "{ROWS} requests answer as they do alone, with {rows_per_step:.1} rows in a step on average"
-        )),
-        false => Finding::skipped("the requests shared no step of the engine"),
+        ))
+    } else {
+        Finding::skipped("the requests shared no step of the engine")
     };
     finding.with(json!({ "equal_tokens": agreed, "steps": steps, "rows_per_step": rows_per_step }))
 }

@@ -20,7 +20,7 @@ pub(super) struct Texts {
 }
 
 pub(super) fn lines(screen: Screen, status: &Status, texts: &Texts) -> Vec<String> {
-    let reasons = Vec::from_iter(texts.readiness.lines().map(|line| line.trim().to_owned()));
+    let reasons: Vec<_> = texts.readiness.lines().map(|line| line.trim().to_owned()).collect();
     let mut models = loaded(screen, status);
     models.extend(screen.list("ready     ", &reasons, READY_ROWS));
     let end = ending(screen, &texts.endpoints);
@@ -55,7 +55,7 @@ pub(crate) fn by_urgency(status: &Status) -> Vec<&NodeStatus> {
 /// A text such as "idle: mini-1, mini-2" for each run of nodes in one state.
 pub(super) fn by_state(nodes: &[&NodeStatus]) -> impl Iterator<Item = String> {
     nodes.chunk_by(|one, next| one.state_name() == next.state_name()).map(|group| {
-        let names = Vec::from_iter(group.iter().map(|node| node.name.as_str())).join(", ");
+        let names = group.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
         format!("{}: {names}", group[0].state_name())
     })
 }
@@ -82,7 +82,7 @@ fn machines(screen: Screen, status: &Status, rows: usize) -> Vec<String> {
 }
 
 fn loaded(screen: Screen, status: &Status) -> Vec<String> {
-    let names = Vec::from_iter(status.loaded.iter().map(ModelName::as_str));
+    let names: Vec<_> = status.loaded.iter().map(ModelName::as_str).collect();
     most_that_fit(names.len(), LOADED_ROWS, |shown| {
         let text = match names.len() - shown {
             _ if names.is_empty() => "-".to_owned(),

@@ -17,11 +17,10 @@ pub(super) fn fitted(screen: Screen, lines: &[String], has_more: bool) -> Vec<St
 }
 
 pub(super) fn agents_line(is_limited: bool) -> String {
-    match is_limited {
-        true => format!(
-            "Agents keep at most {UNMARKED_SLOTS} slots here while the rack has room. Editors stay here."
-        ),
-        false => "Agents' requests stay here: `node.offload` is off.".to_owned(),
+    if is_limited {
+        format!("Agents keep at most {UNMARKED_SLOTS} slots here while the rack has room. Editors stay here.")
+    } else {
+        "Agents' requests stay here: `node.offload` is off.".to_owned()
     }
 }
 
@@ -30,7 +29,7 @@ pub(super) fn counts(by_machine: &BTreeMap<String, usize>) -> Vec<String> {
     let mut busiest = Vec::from_iter(by_machine);
     busiest.sort_by_key(|(_, count)| Reverse(**count));
     let others = busiest.split_off(busiest.len().min(NAMED_MACHINES));
-    let mut counts = Vec::from_iter(busiest.iter().map(|(name, count)| format!("{count} on {name}")));
+    let mut counts: Vec<_> = busiest.iter().map(|(name, count)| format!("{count} on {name}")).collect();
     if !others.is_empty() {
         let sum: usize = others.iter().map(|(_, count)| **count).sum();
         counts.push(format!("{sum} on {}", counted(others.len(), "other machine")));
@@ -44,7 +43,7 @@ mod tests {
 
     #[test]
     fn only_the_busiest_of_many_machines_are_named() {
-        let by_machine = BTreeMap::from_iter((1..=30).map(|count| (format!("mini-{count}"), count)));
+        let by_machine: BTreeMap<_, _> = (1..=30).map(|count| (format!("mini-{count}"), count)).collect();
         let expected = ["30 on mini-30", "29 on mini-29", "28 on mini-28", "378 on 27 other machines"];
         assert_eq!(counts(&by_machine), expected);
     }

@@ -54,10 +54,7 @@ pub(super) fn addresses(
     token: &JoinToken,
 ) -> anyhow::Result<(Candidates, Option<SendError>)> {
     let is_member = matches!(Prober::open(config), Ok(Some(own)) if own.cluster == token.cluster());
-    let earlier = match is_member {
-        true => GivenAddresses::in_state(&config.state).read()?,
-        false => Vec::new(),
-    };
+    let earlier = if is_member { GivenAddresses::in_state(&config.state).read()? } else { Vec::new() };
     let given = match coordinator {
         Some(text) => vec![HostPort::parse(text, HostPort::COORDINATOR_PORT)?],
         None => config.coordinators.clone(),
@@ -67,10 +64,7 @@ pub(super) fn addresses(
         let addresses = resolved(&given)?;
         return Ok((Candidates { addresses, earlier }, None));
     }
-    let mut found = match config.mdns {
-        true => found_on_lan(token.cluster())?,
-        false => Vec::new(),
-    };
+    let mut found = if config.mdns { found_on_lan(token.cluster())? } else { Vec::new() };
     let refused = (config.mdns && found.is_empty()).then(|| probe_send(MDNS_GROUP).err());
     found.push(config.own_coordinator());
     let addresses = found.into_iter().map(|address| (address, None)).collect();

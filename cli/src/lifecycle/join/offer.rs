@@ -64,7 +64,7 @@ fn offer(config: &Config, may_ask: bool, progress: &Progress) -> anyhow::Result<
     let Some(hardware) = laptop.and_then(fleet::hardware_of) else {
         return Ok(());
     };
-    let catalogue = Vec::from_iter(status.models.iter().map(|model| model.record.clone()));
+    let catalogue: Vec<_> = status.models.iter().map(|model| model.record.clone()).collect();
     let stored = pomona_node::store::scan(&Machine::of(config).models_folder());
     let mut best_first = candidates(&catalogue, &status.loaded, &stored, hardware).into_iter();
     let Some(model) = best_first.find(|model| store::would_copy(config, &model.name)) else {
@@ -105,10 +105,10 @@ fn candidates<'a>(
     let is_chat = |model: &ModelRecord| model.known_task().is_some_and(|task| task.is_chat());
     let own = stored.iter().filter(|model| is_chat(model));
     let best_stored = own.map(suits_agents).max();
-    let mut found =
-        Vec::from_iter(catalogue.iter().filter(|model| {
-            is_chat(model) && hardware.fits(model) && Some(suits_agents(model)) > best_stored
-        }));
+    let mut found: Vec<_> = catalogue
+        .iter()
+        .filter(|model| is_chat(model) && hardware.fits(model) && Some(suits_agents(model)) > best_stored)
+        .collect();
     found.sort_by_key(|model| {
         std::cmp::Reverse((suits_agents(model), loaded.contains(&model.name), model.weight_bytes))
     });
@@ -125,7 +125,7 @@ fn is_interactive() -> bool {
     let groups = std::process::Command::new("ps").args(["-o", "pgid=", "-o", "tpgid=", "-p", &pid]).output();
     groups.is_ok_and(|groups| {
         let groups = String::from_utf8_lossy(&groups.stdout);
-        matches!(Vec::from_iter(groups.split_whitespace())[..], [own, foreground] if own == foreground)
+        matches!(groups.split_whitespace().collect::<Vec<_>>()[..], [own, foreground] if own == foreground)
     })
 }
 
@@ -170,7 +170,7 @@ mod tests {
         let catalogue = [model("tiny", 1), model("small", 3), model("medium", 6), model("large", 20)];
         let offered = |loaded: &str, stored: &[ModelRecord]| {
             let found = candidates(&catalogue, &[loaded.parse().unwrap()], stored, mac("Apple M4", 16, 9));
-            Vec::from_iter(found.into_iter().map(|model| model.name.to_string()))
+            found.into_iter().map(|model| model.name.to_string()).collect::<Vec<_>>()
         };
         assert_eq!(offered("tiny", &[]), ["medium", "small", "tiny"]);
         assert_eq!(offered("small", &[]), ["small", "medium", "tiny"]);

@@ -199,7 +199,7 @@ fn swap(state: &Path, staged: &Path, aside: &Path) -> io::Result<()> {
     create_private(&aside.join(&node))?;
     create_private(&state.join(&node))?;
     let out = old.iter().map(|entry| (state.join(entry), aside.join(entry)));
-    let moves = Vec::from_iter(out.chain(new.iter().map(|entry| (staged.join(entry), state.join(entry)))));
+    let moves: Vec<_> = out.chain(new.iter().map(|entry| (staged.join(entry), state.join(entry)))).collect();
     // No sync lies between the renames, so that a power cut hardly ever does.
     durable::sync_tree(staged)?;
     for (done, (from, to)) in moves.iter().enumerate() {

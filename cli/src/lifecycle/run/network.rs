@@ -97,7 +97,7 @@ impl Checker {
         };
         let attached = pomona_link::attached_networks().into_iter();
         let attached = attached.map(|(address, prefix_bits)| Subnet { address, prefix_bits });
-        let subnets = Vec::from_iter(attached.filter(|subnet| need.includes(*subnet)));
+        let subnets: Vec<_> = attached.filter(|subnet| need.includes(*subnet)).collect();
         if self.published.as_ref().is_some_and(|(last, at)| is_current(last, at.elapsed(), &subnets)) {
             return;
         }

@@ -58,7 +58,7 @@ impl AnswerTest {
         let is_there = |record: &&ModelRecord| {
             pomona_node::store::is_stored(&Machine::of(&self.config).models_folder(), &record.name)
         };
-        let mut models = Vec::from_iter(self.loaded.iter().filter(is_there).map(Some));
+        let mut models: Vec<_> = self.loaded.iter().filter(is_there).map(Some).collect();
         if models.is_empty() {
             models.push(None);
         }

@@ -27,9 +27,10 @@ const OUTPUT_BYTES: u64 = 4096;
 
 /// Installs the package as [`Installation::staged`], after checking its sum, its platform, and that its programs run.
 pub(super) fn stage(package: &Path, installation: &Installation) -> anyhow::Result<()> {
-    let from = match package.to_string_lossy().contains("://") {
-        true => package.to_owned(),
-        false => local_folder(&absolute(package), &installation.work())?,
+    let from = if package.to_string_lossy().contains("://") {
+        package.to_owned()
+    } else {
+        local_folder(&absolute(package), &installation.work())?
     };
     let mut script = Command::new("sh");
     script.args(["-c", INSTALL_SCRIPT, "install.sh", "--from"]).arg(from);
@@ -47,10 +48,7 @@ fn local_folder(package: &Path, work: &Path) -> anyhow::Result<PathBuf> {
         package.extension().is_none_or(|extension| extension != "deb"),
         "{shown} is for apt, so nothing was changed: give {own}, or install it with `sudo apt install`"
     );
-    let archive = match package.is_dir() {
-        true => package.join(own),
-        false => package.to_owned(),
-    };
+    let archive = if package.is_dir() { package.join(own) } else { package.to_owned() };
     ensure!(
         archive.is_file() && !decide::is_for_another_platform(&name.to_string_lossy(), own),
         "{shown} is for another platform, or no package, so nothing was changed: this machine needs {own}"

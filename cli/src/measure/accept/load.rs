@@ -144,7 +144,7 @@ impl Shared {
             "model": self.model, "messages": [{ "role": "user", "content": prompt }], "temperature": 1,
             "max_tokens": self.shape.tokens, "ignore_eos": true, "stream": true, "stream_options": { "include_usage": true },
         });
-        let nodes = Vec::from_iter(self.nodes.iter().map(NodeId::to_string)).join(",");
+        let nodes = self.nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
         // Older endpoints know only the last two, which keep this load away from laptops and clouds.
         let headers = [
             ("x-pomona-class", class.as_str()),
@@ -205,7 +205,7 @@ fn random_words(count: usize) -> anyhow::Result<String> {
     let mut picks = vec![0_u8; count];
     getrandom::fill(&mut picks)?;
     let word = |pick: u8| words[usize::from(pick) % words.len()];
-    Ok(Vec::from_iter(picks.into_iter().map(word)).join(" "))
+    Ok(picks.into_iter().map(word).collect::<Vec<_>>().join(" "))
 }
 
 #[cfg(test)]

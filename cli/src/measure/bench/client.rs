@@ -104,7 +104,7 @@ impl Server {
         );
         let list: Value = response.body_mut().read_json().unwrap_or_default();
         let listed = list["data"].as_array().into_iter().flatten();
-        let names = Vec::from_iter(listed.filter_map(|entry| entry["id"].as_str()));
+        let names: Vec<_> = listed.filter_map(|entry| entry["id"].as_str()).collect();
         ensure!(
             names.is_empty() || names.contains(&model.as_str()),
             "{base} lacks the model {model}: name one of its own with --against-model, such as {}",
@@ -174,7 +174,7 @@ fn reason(error: &Value) -> anyhow::Error {
         Value::Null => "no reason given".to_owned(),
         other => other.to_string(),
     };
-    anyhow::Error::msg(String::from_iter(printable(&text).chars().take(MAX_MESSAGE_CHARS)))
+    anyhow::Error::msg(printable(&text).chars().take(MAX_MESSAGE_CHARS).collect::<String>())
 }
 
 fn read(events: impl BufRead, sent_s: f64, mut now_s: impl FnMut() -> f64) -> anyhow::Result<Answer> {
@@ -225,7 +225,8 @@ mod tests {
 
     /// Reads events that arrive a second apart.
     fn answer(events: &[Value]) -> anyhow::Result<Answer> {
-        let stream = Vec::from_iter(events.iter().map(|event| format!(": ping\ndata: {event}\n\n"))).concat();
+        let stream =
+            events.iter().map(|event| format!(": ping\ndata: {event}\n\n")).collect::<Vec<_>>().concat();
         let mut seconds = 0.0;
         read(stream.as_bytes(), 0.0, || {
             seconds += 1.0;

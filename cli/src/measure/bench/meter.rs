@@ -77,7 +77,7 @@ impl Samples {
 
 fn joules(power: &[(f64, f64)], interval: Interval) -> Option<f64> {
     let inside = power.iter().filter(|(at_s, _)| (interval.from_s..=interval.to_s).contains(at_s));
-    let watts = Vec::from_iter(inside.map(|(_, watts)| *watts));
+    let watts: Vec<_> = inside.map(|(_, watts)| *watts).collect();
     let is_measured = !watts.is_empty() && interval.seconds() >= MIN_INTERVAL_S;
     is_measured.then(|| watts.iter().sum::<f64>() / watts.len() as f64 * interval.seconds())
 }

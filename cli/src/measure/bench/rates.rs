@@ -50,9 +50,10 @@ pub(super) fn decode(answers: &[Answer]) -> Result<Interval, &'static str> {
         tokens += later_tokens * inside as f64 / later.len() as f64;
         all += later_tokens;
     }
-    match tokens > MIN_OVERLAP * all {
-        true => Ok(Interval { from_s, to_s, tokens }),
-        false => Err("the server did not run all streams at once"),
+    if tokens > MIN_OVERLAP * all {
+        Ok(Interval { from_s, to_s, tokens })
+    } else {
+        Err("the server did not run all streams at once")
     }
 }
 

@@ -109,7 +109,7 @@ impl Report {
                 Some(format!("{}, {}: {reason}", row.workload, row.side))
             }
         });
-        let notes = BTreeSet::from_iter(without_figures).into_iter();
+        let notes = without_figures.collect::<BTreeSet<_>>().into_iter();
         for note in notes.chain(variant_notes(self.variants.as_ref())).chain(condition_notes(conditions)) {
             tables::say(&note);
         }
@@ -137,9 +137,12 @@ fn variant_notes(record: Option<&TuningRecord>) -> Vec<String> {
     let Some(record) = record else {
         return vec!["Variants: the engine's defaults; it has no tuning record for this model.".to_owned()];
     };
-    let names = |paths: &BTreeSet<FastPath>| match paths.is_empty() {
-        true => "none".to_owned(),
-        false => Vec::from_iter(paths.iter().map(|path| path.name())).join(", "),
+    let names = |paths: &BTreeSet<FastPath>| {
+        if paths.is_empty() {
+            "none".to_owned()
+        } else {
+            paths.iter().map(|path| path.name()).collect::<Vec<_>>().join(", ")
+        }
     };
     let mut notes = vec![format!("Variants in use: {}.", names(&record.in_use))];
     if !record.pending.is_empty() {

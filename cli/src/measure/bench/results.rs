@@ -109,7 +109,7 @@ impl Row {
 pub(super) fn summarize(rows: &[Row]) -> Vec<Summary> {
     let by_round = |workload: Workload, side: Side| {
         let own = rows.iter().filter(|row| row.workload == workload && row.side == side);
-        BTreeMap::from_iter(own.filter_map(|row| Some((row.round, row.figures()?))))
+        own.filter_map(|row| Some((row.round, row.figures()?))).collect::<BTreeMap<_, _>>()
     };
     let summary = |(workload, side): (Workload, Side)| {
         let (own, other) = (by_round(workload, side), by_round(workload, Side::Other));
@@ -129,12 +129,12 @@ pub(super) fn summarize(rows: &[Row]) -> Vec<Summary> {
             ratio: median(ratios).filter(|_| side != Side::Other),
         }
     };
-    let pairs = BTreeSet::from_iter(rows.iter().map(|row| (row.workload, row.side)));
+    let pairs: BTreeSet<_> = rows.iter().map(|row| (row.workload, row.side)).collect();
     pairs.into_iter().map(summary).collect()
 }
 
 fn median(samples: impl Iterator<Item = f64>) -> Option<f64> {
-    let samples = Vec::from_iter(samples);
+    let samples: Vec<_> = samples.collect();
     (!samples.is_empty()).then(|| quantile(&samples, 0.5))
 }
 
@@ -216,7 +216,7 @@ mod tests {
             row(2, Side::Other, None),
             row(2, Side::Drafts, Some(10.0)),
         ]);
-        let found = Vec::from_iter(summaries.iter().map(|one| (one.rounds, one.tok_s, one.ratio)));
+        let found: Vec<_> = summaries.iter().map(|one| (one.rounds, one.tok_s, one.ratio)).collect();
         assert_eq!(found, [(0, None, None), (2, Some(20.0), Some(1.5)), (1, Some(20.0), None)]);
         assert!(summaries.iter().all(|one| one.joules_per_token.is_none()));
     }

@@ -68,7 +68,7 @@ async fn in_time<T>(result: impl Future<Output = std::io::Result<T>>) -> anyhow:
 /// A row for each variant of the model: its trial of this run, or else what the record says.
 pub(super) fn rows(record: &TuningRecord, trials: &[Measurement]) -> Vec<Vec<String>> {
     let known = record.pending.iter().chain(record.verdicts.keys());
-    let variants = BTreeSet::from_iter(known.chain(&record.in_use).copied());
+    let variants: BTreeSet<_> = known.chain(&record.in_use).copied().collect();
     let row = |variant: FastPath| {
         let trial = trials.iter().find(|trial| trial.variant == variant);
         let (workload, result) = match (trial, record.verdicts.get(&variant)) {

@@ -25,13 +25,16 @@ const NOTE_ROWS: usize = 3;
 pub(super) fn lines(screen: Screen, document: &Document, notes: &[String]) -> Vec<String> {
     let mut start = vec![printable(&document.title)];
     start.extend(screen.list("", &[printable(&document.summary)], SUMMARY_ROWS));
-    let mut end = screen.list("", &Vec::from_iter(notes.iter().map(|note| printable(note))), NOTE_ROWS);
+    let mut end = screen.list("", &notes.iter().map(|note| printable(note)).collect::<Vec<_>>(), NOTE_ROWS);
     end.push(more_line("report"));
-    let tables = Vec::from_iter(TABLES.iter().filter_map(|(name, heading)| {
-        let mut rows = Vec::from_iter(&document.filled_tables().find(|table| table.name == *name)?.rows);
-        rows.sort_by_key(|row| Reverse(tokens(row)));
-        Some((*heading, rows))
-    }));
+    let tables: Vec<_> = TABLES
+        .iter()
+        .filter_map(|(name, heading)| {
+            let mut rows = Vec::from_iter(&document.filled_tables().find(|table| table.name == *name)?.rows);
+            rows.sort_by_key(|row| Reverse(tokens(row)));
+            Some((*heading, rows))
+        })
+        .collect();
     let Some(longest) = tables.iter().map(|(_, rows)| rows.len()).max() else {
         return [start, end].concat();
     };
@@ -46,9 +49,9 @@ fn stacked(screen: Screen, tables: &[(&'static str, Vec<&Row>)], shown: usize) -
         let mut rows = tables.iter().flat_map(|(_, rows)| rows);
         rows.any(|row| cell(row, name).as_str().parse::<f64>().is_ok_and(|value| value > 0.0))
     };
-    let columns = Vec::from_iter(COLUMNS.into_iter().filter(|(name, _)| says_something(name)));
+    let columns: Vec<_> = COLUMNS.into_iter().filter(|(name, _)| says_something(name)).collect();
     let line = |first: String, others: &dyn Fn(&(&str, Column)) -> String| {
-        Vec::from_iter([first].into_iter().chain(columns.iter().map(others)))
+        [first].into_iter().chain(columns.iter().map(others)).collect::<Vec<_>>()
     };
     let mut lines = Vec::new();
     for (heading, rows) in tables {
@@ -67,7 +70,7 @@ fn stacked(screen: Screen, tables: &[(&'static str, Vec<&Row>)], shown: usize) -
     }
     let header = [(tables[0].0, u8::MAX)].into_iter().chain(columns.iter().map(|(_, column)| *column));
     let models = tables.iter().filter(|(heading, _)| *heading == MODEL).flat_map(|(_, rows)| rows);
-    let names = Vec::from_iter(models.map(|row| cell(row, "name").readable()));
+    let names: Vec<_> = models.map(|row| cell(row, "name").readable()).collect();
     screen.table_keeping(&names, header.collect(), lines)
 }
 

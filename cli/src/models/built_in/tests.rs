@@ -22,9 +22,9 @@ fn config(model: &BuiltIn) -> Option<DecoderConfig> {
 #[test]
 fn the_manual_has_exactly_the_built_in_list() {
     let lines = MANUAL.lines().skip_while(|line| *line != "| model | for | download |");
-    let listed = Vec::from_iter(lines.skip(2).take_while(|line| line.starts_with('|')));
+    let listed: Vec<_> = lines.skip(2).take_while(|line| line.starts_with('|')).collect();
     let rows = BUILT_IN.each_ref().map(|model| {
-        let purposes = Vec::from_iter(model.purposes.iter().map(ToString::to_string)).join(", ");
+        let purposes = model.purposes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let gb = model.download_bytes as f64 / 1e9;
         let digits = if gb < 1.0 { 2 } else { 1 };
         format!("| `{}` | {purposes} | {gb:.digits$} GB |", model.name)

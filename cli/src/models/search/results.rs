@@ -74,7 +74,7 @@ impl Results {
         hits: Result<Vec<(Hit, Judgement)>, String>,
     ) -> Self {
         let built_in = BUILT_IN.iter().filter(|model| has_words(model, query));
-        let mut models = Vec::from_iter(built_in.map(|model| scope.built_in(model)));
+        let mut models: Vec<_> = built_in.map(|model| scope.built_in(model)).collect();
         let hub_error = hits.as_ref().err().cloned();
         let mut hits = hits.unwrap_or_default();
         hits.retain(|(hit, _)| models.iter().all(|model| model.name != hit.name.as_str()));
@@ -96,7 +96,7 @@ impl Results {
 }
 
 fn has_words(model: &BuiltIn, query: &str) -> bool {
-    let purposes = Vec::from_iter(model.purposes.iter().map(ToString::to_string));
+    let purposes: Vec<_> = model.purposes.iter().map(ToString::to_string).collect();
     let text = format!("{} {}", model.name, purposes.join(" ")).to_lowercase();
     query.to_lowercase().split(' ').all(|word| text.contains(word))
 }
@@ -126,7 +126,7 @@ impl Scope<'_> {
                     first_token_s: found.first_wait.map(|wait| wait.as_secs()),
                 })
             };
-            Vec::from_iter(self.groups.iter().enumerate().filter_map(on))
+            self.groups.iter().enumerate().filter_map(on).collect::<Vec<_>>()
         });
         let member = judgement.shape.and_then(|shape| destination(&shape, self.groups));
         Model {
@@ -182,7 +182,7 @@ mod tests {
     fn a_model_lists_only_the_machines_that_it_fits() {
         let groups = |query| {
             let results = found(query, None, Ok(Vec::new()));
-            Vec::from_iter(results.models[0].fits.iter().flatten().map(|fit| fit.machines))
+            results.models[0].fits.iter().flatten().map(|fit| fit.machines).collect::<Vec<_>>()
         };
         assert_eq!((groups("27b"), groups("120b")), (vec![0], vec![]));
     }
@@ -202,7 +202,7 @@ mod tests {
             hit("a/chat", Some(true), &[Purpose::Chat]),
         ];
         let results = found("9b", Some(Purpose::Chat), Ok(hits));
-        let names = Vec::from_iter(results.models.iter().map(|model| model.name.as_str()));
+        let names: Vec<_> = results.models.iter().map(|model| model.name.as_str()).collect();
         assert_eq!(names, [NINE, "a/chat", "a/gguf", "a/refused"]);
     }
 }

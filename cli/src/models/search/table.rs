@@ -25,11 +25,10 @@ pub(super) fn print(results: &Results, is_built_in_only: bool) {
     if fits.flatten().any(|fit| fit.tokens_per_s.is_some() && !fit.is_measured) {
         tables::say("A speed with ~ is an estimate from the chip's memory bandwidth.");
     }
-    tables::say(match results.is_cluster {
-        true => "`pomona pull MODEL` stores a model here; add `--node NAME` for another machine.",
-        false => {
-            "No node is connected, so models are judged on this machine. `pomona pull MODEL` stores one."
-        }
+    tables::say(if results.is_cluster {
+        "`pomona pull MODEL` stores a model here; add `--node NAME` for another machine."
+    } else {
+        "No node is connected, so models are judged on this machine. `pomona pull MODEL` stores one."
     });
     if is_built_in_only {
         tables::say("`pomona model search WORDS` also searches the hub.");
@@ -48,7 +47,7 @@ fn rows(model: &Model, results: &Results) -> Vec<Vec<String>> {
         let more = cells.split_off(MAX_GROUP_ROWS - 1).len();
         cells.push(alone(&format!("{more} more kinds")));
     }
-    let purposes = Vec::from_iter(model.purposes.iter().map(ToString::to_string)).join(", ");
+    let purposes = model.purposes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let mut facts = [
         format!("{}{}", model.name, if model.in_cluster { " (pulled)" } else { "" }),
         format::or_dash(Some(purposes).filter(|purposes| !purposes.is_empty())),

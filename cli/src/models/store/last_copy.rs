@@ -27,7 +27,7 @@ pub(super) fn confirm(config: &Config, models: &[ModelName], scope: Scope<'_>) -
     let mut targets = scope.nodes.to_vec();
     targets.extend(Machine::of(config).node_id().ok().filter(|_| is_local));
     let found = targets.iter().filter_map(|text| find_node(listed.as_deref()?, text).ok());
-    let cleared = Vec::from_iter(found.map(|node| node.name.clone()));
+    let cleared: Vec<_> = found.map(|node| node.name.clone()).collect();
     let loss = |model: &ModelName| {
         let copies = listed.as_ref().and_then(|_| admin::call(config, &api::COPIES, [model], &()).ok());
         match is_local {
@@ -36,7 +36,7 @@ pub(super) fn confirm(config: &Config, models: &[ModelName], scope: Scope<'_>) -
             false => loss_on_nodes(model, &copies?, (!scope.all).then_some(&cleared[..])),
         }
     };
-    let losses = Vec::from_iter(models.iter().filter_map(loss));
+    let losses: Vec<_> = models.iter().filter_map(loss).collect();
     if losses.is_empty() { Ok(()) } else { prompt::confirm(&losses.join("\n")) }
 }
 
@@ -60,7 +60,7 @@ fn loss_on_nodes(model: &ModelName, copies: &Copies, cleared: Option<&[String]>)
 
 /// The loss of a removal that leaves copies only on machines whose owners decline the team.
 fn loss_for_team(model: &ModelName, copies: &Copies, is_cleared: impl Fn(&String) -> bool) -> Option<String> {
-    let usable = Vec::from_iter(copies.nodes.iter().filter(|node| !copies.declining.contains(node)));
+    let usable: Vec<_> = copies.nodes.iter().filter(|node| !copies.declining.contains(node)).collect();
     (!usable.is_empty() && usable.into_iter().all(is_cleared)).then(|| {
         format!(
             "This deletes the last copy of {model} that the team can use. It is also on {}, where `node.share` \
@@ -72,9 +72,10 @@ fn loss_for_team(model: &ModelName, copies: &Copies, is_cleared: impl Fn(&String
 
 fn last_copy_on(model: &ModelName, copies: &Copies, place: &str) -> String {
     let which = if copies.nodes.len() > 1 { "every copy" } else { "the last copy" };
-    let unknown = match copies.disconnected.is_empty() {
-        true => String::new(),
-        false => format!(" Not connected, and not checked: {}.", some_of(&copies.disconnected)),
+    let unknown = if copies.disconnected.is_empty() {
+        String::new()
+    } else {
+        format!(" Not connected, and not checked: {}.", some_of(&copies.disconnected))
     };
     format!("This deletes {which} of {model}, on {place}.{unknown}")
 }
@@ -86,7 +87,7 @@ mod tests {
     #[test]
     fn only_a_removal_that_leaves_no_known_copy_is_a_loss() {
         let model = "coder".parse().unwrap();
-        let names = |names: &str| Vec::from_iter(names.split_whitespace().map(str::to_owned));
+        let names = |names: &str| names.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let on = |nodes| Copies { nodes: names(nodes), disconnected: names("away"), ..Copies::default() };
         for (holders, cleared, is_loss) in [
             ("a", Some("a"), true),

@@ -73,7 +73,7 @@ fn report(copies: &[SpareCopy], dry_run: bool, json: bool) {
         return;
     }
     let size = format::gib(bytes(copies) as f64);
-    let names = Vec::from_iter(copies.iter().map(|copy| copy.model.as_str())).join(", ");
+    let names = copies.iter().map(|copy| copy.model.as_str()).collect::<Vec<_>>().join(", ");
     tables::say(&match (copies.is_empty(), dry_run) {
         (true, _) => "Nothing to prune: only unused copies that another connected machine keeps are deleted."
             .to_owned(),

@@ -45,13 +45,10 @@ pub(crate) fn remove(config: &Config, arguments: &RemoveArguments, json: bool) -
     } else if !arguments.nodes.is_empty() {
         remove_in_cluster(config, &name, &RemovalScope::Nodes(arguments.nodes.clone()), json)
     } else if arguments.partial {
-        match remove_partial(config, &name)? {
-            true => Ok(()),
-            false => not_here(
-                &name,
-                "has no partial download",
-                pull::partial_downloads(&folder(config)).into_keys(),
-            ),
+        if remove_partial(config, &name)? {
+            Ok(())
+        } else {
+            not_here(&name, "has no partial download", pull::partial_downloads(&folder(config)).into_keys())
         }
     } else if is_stored(&folder(config), &name) {
         remove_here(config, &name)
@@ -85,7 +82,7 @@ fn remove_in_cluster(
         warn_of_removal(config, name);
     }
     let failures = removal.failed.iter().map(|one| format!("{}: {}", one.node, one.reason));
-    let failures = Vec::from_iter(failures).join("; ");
+    let failures = failures.collect::<Vec<_>>().join("; ");
     ensure!(failures.is_empty(), "{name} is not removed from {failures}. Repeat the command");
     Ok(())
 }
@@ -154,10 +151,7 @@ fn remove_absent(config: &Config, name: &ModelName) -> anyhow::Result<()> {
     if remove_partial(config, name)? {
         return Ok(());
     }
-    let listed = match Machine::of(config).serves_admin() {
-        true => admin::status(config)?.models,
-        false => Vec::new(),
-    };
+    let listed = if Machine::of(config).serves_admin() { admin::status(config)?.models } else { Vec::new() };
     if listed.iter().all(|model| model.record.name != *name) {
         let records = pomona_node::store::scan(&folder(config)).into_iter();
         let records = records.chain(listed.into_iter().map(|model| model.record));
@@ -218,11 +212,10 @@ fn remaining(copies: &Copies, was_any_removed: bool) -> String {
             away.join(", ")
         ),
     };
-    match copies.in_catalogue {
-        true => {
-            format!("{last} It stays in the catalogue until an operator runs `pomona model remove --all`.")
-        }
-        false => format!("{last} It is out of the catalogue."),
+    if copies.in_catalogue {
+        format!("{last} It stays in the catalogue until an operator runs `pomona model remove --all`.")
+    } else {
+        format!("{last} It is out of the catalogue.")
     }
 }
 

@@ -55,12 +55,12 @@ pub(crate) fn rm(config: &Config, options: &Rm, json: bool) -> anyhow::Result<()
 fn checked_names(config: &Config, options: &Rm) -> anyhow::Result<Vec<ModelName>> {
     let store = folder(config);
     let is_local = !options.all && options.nodes.is_empty();
-    let mut here = BTreeSet::from_iter(pull::partial_downloads(&store).into_keys());
+    let mut here: BTreeSet<_> = pull::partial_downloads(&store).into_keys().collect();
     here.extend(pomona_node::store::scan(&store).into_iter().map(|record| record.name));
     // A damaged model is in no scan.
     let is_here = |name: &ModelName| here.contains(name) || pomona_node::store::is_stored(&store, name);
     let listed = match admin::status(config) {
-        Ok(status) => Vec::from_iter(status.models.into_iter().map(|model| model.record.name)),
+        Ok(status) => status.models.into_iter().map(|model| model.record.name).collect::<Vec<_>>(),
         // This machine's copies can be deleted without the cluster.
         Err(_) if is_local => Vec::new(),
         Err(error) => return Err(error),

@@ -26,7 +26,7 @@ pub(super) fn served(config: &Config) -> Served {
     // A rented machine's status has only the models that are placed on it.
     let is_complete = status.as_ref().is_some_and(|status| !status.restricted);
     let listed = status.into_iter().flat_map(|status| status.models);
-    let mut models = Vec::from_iter(listed.map(|model| model.record));
+    let mut models: Vec<_> = listed.map(|model| model.record).collect();
     if !is_complete {
         models.extend(pomona_node::saved_catalogue(&machine.node_folder()));
     }

@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn resolved(name: &str, stored: &[&str]) -> Option<String> {
-        let models = Vec::from_iter(stored.iter().copied().map(record));
+        let models: Vec<_> = stored.iter().copied().map(record).collect();
         resolve_model(name, &models).map(|model| model.name.to_string())
     }
 

@@ -41,12 +41,12 @@ pub(super) async fn list<B: Backend>(
 
     let visions = each_sees(&*backend, &models).await;
     let origin = origin_of(&*backend, &caller);
-    let models = Vec::from_iter(models.iter().zip(visions));
+    let models: Vec<_> = models.iter().zip(visions).collect();
 
     let data = models.iter().map(|((id, record), vision)| {
         for_client(model_json(&*backend, id, record, *vision, origin), record, &headers)
     });
-    let mut list = json!({ "object": "list", "data": Vec::from_iter(data) });
+    let mut list = json!({ "object": "list", "data": data.collect::<Vec<_>>() });
     if headers.contains_key(ANTHROPIC_HEADER) {
         list["has_more"] = false.into();
     }

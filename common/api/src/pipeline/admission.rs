@@ -161,9 +161,10 @@ pub(crate) fn is_promised(slo: Slo, caller: &Caller, pools: &Pools) -> bool {
 
 /// Sampling for the cluster's engines. Other servers get the client's fields alone, and apply their own defaults.
 async fn sampling_for<B: Backend>(backend: &B, request: &CompletionRequest, model: &ModelRecord) -> Sampling {
-    let mut sampling = match model.digests.is_adopted() {
-        true => request.sampling.clone(),
-        false => request.sampling_with(&backend.sampling_defaults(model).await),
+    let mut sampling = if model.digests.is_adopted() {
+        request.sampling.clone()
+    } else {
+        request.sampling_with(&backend.sampling_defaults(model).await)
     };
     if fill::is_fill(request) && !request.said.contains_key("temperature") {
         sampling.temperature = sampling.temperature.min(fill::TEMPERATURE);

@@ -67,7 +67,7 @@ impl Answers {
     pub(crate) fn new(mut running: Running) -> Self {
         running.tally.expect_late_prompts(running.plans.iter().map(|plan| plan.charged_tokens).sum());
         let streams = std::mem::take(&mut running.streams);
-        let choices = Vec::from_iter((0..running.plans.len()).map(|index| Choice::new(&running, index)));
+        let choices: Vec<_> = (0..running.plans.len()).map(|index| Choice::new(&running, index)).collect();
         let mut answers = Self {
             deadline: deadline(&running, choices.len()),
             started: streams.len(),

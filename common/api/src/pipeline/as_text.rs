@@ -91,9 +91,10 @@ fn is_data_or_web_address(url: &str) -> bool {
 
 /// The stop strings for the other server. This endpoint applies all of them to its text.
 fn passed_stops(request: &CompletionRequest) -> &[String] {
-    match request.optional.contains(&Feature::Stops) {
-        true => &request.stops[..request.stops.len().min(OPENAI_STOPS)],
-        false => &request.stops,
+    if request.optional.contains(&Feature::Stops) {
+        &request.stops[..request.stops.len().min(OPENAI_STOPS)]
+    } else {
+        &request.stops
     }
 }
 

@@ -78,10 +78,8 @@ pub(crate) fn class(
 
 /// Tokens that end an answer to a plain prompt, beside the model's own.
 pub(crate) fn end_tokens(text: &ModelText, request: &CompletionRequest) -> Vec<u32> {
-    let mut tokens = match is_fill(request) && !request.ignore_eos {
-        true => text.fill_end_tokens(),
-        false => Vec::new(),
-    };
+    let mut tokens =
+        if is_fill(request) && !request.ignore_eos { text.fill_end_tokens() } else { Vec::new() };
     if !matches!(request.prompts.first(), Some(Prompt::Chat(_))) {
         tokens.extend(request.stops.iter().filter_map(|stop| text.special_token(stop)));
     }
@@ -152,9 +150,10 @@ async fn default_model<B: Backend>(backend: &B, caller: &Caller) -> Result<Strin
     });
     let mut unreadable = None;
     for model in models.into_iter().take(MAX_CANDIDATES) {
-        let can_fill = match model.digests.is_adopted() {
-            true => Ok(true),
-            false => backend.text(&model).await.map(|text| text.can_fill()),
+        let can_fill = if model.digests.is_adopted() {
+            Ok(true)
+        } else {
+            backend.text(&model).await.map(|text| text.can_fill())
         };
         match can_fill {
             Ok(true) => return Ok(model.name.to_string()),

@@ -96,7 +96,7 @@ fn inspect_all(
     size: PromptSize,
 ) -> Result<Vec<Result<ImageFile, Unreadable>>, Refusal> {
     let inspected = |image: &Image| inspect(&image.url, image.detail, spec);
-    let files = Vec::from_iter(images::all(request.messages()).map(inspected));
+    let files: Vec<_> = images::all(request.messages()).map(inspected).collect();
     check_just_sent(&files[images::just_sent(request.messages())])?;
     let tokens = files.iter().flatten().map(|file| spec.tokens(file.resized));
     size.check_images(tokens.fold(0, u32::saturating_add), request)?;

@@ -257,9 +257,10 @@ fn resolve_one(
                 resolved.echo.clone_from(plain);
             }
             // A context has the tokens that begin a text.
-            match request.context.is_empty() {
-                true => text.encode_prompt(plain).map_err(encode_error)?,
-                false => text.encode(plain).map_err(encode_error)?,
+            if request.context.is_empty() {
+                text.encode_prompt(plain).map_err(encode_error)?
+            } else {
+                text.encode(plain).map_err(encode_error)?
             }
         }
         Prompt::Fill(fill) => {
@@ -358,9 +359,10 @@ fn encode_messages(
         Some(_) => text.render_chat_with_images(conversation),
         None => text.render_chat(conversation),
     };
-    let rendered = match is_whole {
-        true => render(&Conversation { messages: shown, ..conversation }),
-        false => next_turn::render(&render, &conversation),
+    let rendered = if is_whole {
+        render(&Conversation { messages: shown, ..conversation })
+    } else {
+        next_turn::render(&render, &conversation)
     };
     let rendered = rendered.map_err(|error| invalid(error.to_string()))?;
     size.check(text, &rendered.text)?;

@@ -176,9 +176,10 @@ impl AnswerStream {
             };
 
             let is_keep_alive = matches!(event, Event::KeepAlive);
-            let comment = match is_keep_alive && self.has_comments {
-                true => self.answers.running.keep_alive(),
-                false => String::new(),
+            let comment = if is_keep_alive && self.has_comments {
+                self.answers.running.keep_alive()
+            } else {
+                String::new()
             };
             let text = self.format.event(&self.answers, event);
             if is_keep_alive || !text.is_empty() {

@@ -26,14 +26,15 @@ pub(super) fn append(
         return None;
     }
 
-    let opening = match request.tools.definitions.is_empty() {
-        true => "Answer with",
-        false => "Unless you call a tool, answer with",
+    let opening = if request.tools.definitions.is_empty() {
+        "Answer with"
+    } else {
+        "Unless you call a tool, answer with"
     };
     let purpose = output.description.iter().map(|description| format!("\n{description}"));
     let note = format!(
         "\n\n{opening} a JSON value that follows this schema:\n{schema}{}",
-        String::from_iter(purpose)
+        purpose.collect::<String>()
     );
 
     let mut messages = messages.to_vec();

@@ -115,9 +115,10 @@ impl Start<'_> {
 
     /// Images of the request that some of its answers are made without.
     pub(super) fn unseen_images(&self, streams: &[GenerationStream]) -> u32 {
-        match streams.iter().all(|stream| stream.source.node().is_some()) {
-            true => self.request.image_notes - self.resolved.images(),
-            false => self.request.image_notes,
+        if streams.iter().all(|stream| stream.source.node().is_some()) {
+            self.request.image_notes - self.resolved.images()
+        } else {
+            self.request.image_notes
         }
     }
 
@@ -202,9 +203,10 @@ impl Start<'_> {
             class: self.class.0,
             model: self.model,
             prompt_tokens: prompt.tokens,
-            max_tokens: match self.model.digests.is_adopted() {
-                true => self.max_tokens(prompt),
-                false => self.usual_tokens(prompt),
+            max_tokens: if self.model.digests.is_adopted() {
+                self.max_tokens(prompt)
+            } else {
+                self.usual_tokens(prompt)
             },
         };
         let text = as_text(&context, self.request, &self.request.prompts[nth]);

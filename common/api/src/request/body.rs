@@ -187,9 +187,10 @@ impl RequestBody {
         let length = self.len();
         if length <= SHORT_BYTES {
             Size::of_body(&self.bytes)?;
-            let parsed = match self.may_expand {
-                true => LANES.parse(length, move || parse(&self.bytes)).await?,
-                false => parse(&self.bytes),
+            let parsed = if self.may_expand {
+                LANES.parse(length, move || parse(&self.bytes)).await?
+            } else {
+                parse(&self.bytes)
             };
             return Ok((parsed?, Lease::default()));
         }

@@ -217,8 +217,5 @@ fn set_sampling(name: &str, value: &Value, request: &mut CompletionRequest) -> R
 }
 
 fn format(name: &str, field: &Map<String, Value>) -> Result<Option<Format>, Failure> {
-    match name.ends_with("format") {
-        true => of_format(name, &field[name]),
-        false => output(field),
-    }
+    if name.ends_with("format") { of_format(name, &field[name]) } else { output(field) }
 }

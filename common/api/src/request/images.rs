@@ -193,7 +193,7 @@ mod tests {
         let mut messages = [with_images("user", &["a"]), with_images("user", &["b", "c"])];
         let replaced = replace(&mut messages, |index, _| (index == 1).then(|| "[b]".to_owned()));
         assert_eq!((replaced, messages[1].content.as_str()), (1, "é[b].."));
-        let kept = Vec::from_iter(all(&messages).map(|image| (image.url.as_str(), image.at)));
+        let kept: Vec<_> = all(&messages).map(|image| (image.url.as_str(), image.at)).collect();
         assert_eq!(kept, [("a", "é".len()), ("c", "é[b].".len())]);
     }
 

@@ -65,7 +65,7 @@ mod tests {
             for width in [1, 99] {
                 let mut cutter = LineCutter::new(LineLimits { indent, time: None });
                 let mut kept = String::new();
-                for piece in Vec::from_iter(text.chars()).chunks(width) {
+                for piece in text.chars().collect::<Vec<_>>().chunks(width) {
                     kept.push_str(cutter.push(&String::from_iter(piece), Duration::MAX));
                 }
                 assert_eq!((kept.as_str(), cutter.is_done()), (expected, expected != text));

@@ -88,7 +88,7 @@ fn wishes(fields: &Map<String, Value>) -> Result<Vec<Wish>, Failure> {
         other => effort(other).map_err(|_| wrong_type("think", "true, false or a level such as `low`"))?,
     };
 
-    let mut wishes = Vec::from_iter([of_thinking, of_think, of_reasoning].into_iter().flatten());
+    let mut wishes: Vec<_> = [of_thinking, of_think, of_reasoning].into_iter().flatten().collect();
     for value in [field("reasoning_effort"), &reasoning["effort"], &field("output_config")["effort"]] {
         wishes.extend(effort(value)?);
     }

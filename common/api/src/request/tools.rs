@@ -94,9 +94,10 @@ impl Tools {
 
     /// The definitions at the start of an engine's prompt.
     pub(crate) fn listed(&self) -> Cow<'_, [Value]> {
-        match self.deferred.is_empty() {
-            true => Cow::Borrowed(&self.offered),
-            false => self.offered.iter().filter(|tool| !self.is_deferred(tool)).cloned().collect(),
+        if self.deferred.is_empty() {
+            Cow::Borrowed(&self.offered)
+        } else {
+            self.offered.iter().filter(|tool| !self.is_deferred(tool)).cloned().collect()
         }
     }
 

@@ -29,7 +29,7 @@ async fn send(router: &mut Router, method: &str, path: &str) -> (u16, Value) {
 async fn every_batch_route_needs_a_key_and_reaches_the_backend_without_class_or_credentials() {
     let backend = scripted(Ok(Vec::new()));
     let mut router = crate::router(backend.clone(), Path::new("unused"), Router::new());
-    let rows = Vec::from_iter(ROUTES.iter().filter(|row| is_batch_api(row.path)));
+    let rows: Vec<_> = ROUTES.iter().filter(|row| is_batch_api(row.path)).collect();
     assert_eq!(rows.len(), 30);
     for row in rows {
         let pattern = format!("{}?limit=2", row.path.replace("{id}", "x"));

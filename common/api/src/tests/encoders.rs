@@ -184,7 +184,7 @@ async fn embeddings_are_counted_once_by_outcome() {
         backend.post("/v1/embeddings", &json!({ "model": model, "input": input })).await;
 
         let counts = backend.ingress_stats().outcomes().into_iter();
-        let counts = Vec::from_iter(counts.map(|((_, outcome), count)| (outcome, count)));
+        let counts: Vec<_> = counts.map(|((_, outcome), count)| (outcome, count)).collect();
         assert_eq!(counts, [(expected, 1)], "{model}");
     }
 }
@@ -243,11 +243,11 @@ async fn long_list_is_batch_work_in_bounded_parts_and_counts_as_one_request() {
     let (status, headers, answer) = backend.send("/v1/embeddings", &key, &body).await;
     assert_eq!(status, 200, "{answer}");
     assert_eq!(headers["x-pomona-class"], "batch");
-    assert_eq!(lengths(&answer), Vec::from_iter(input.iter().map(String::len)));
+    assert_eq!(lengths(&answer), input.iter().map(String::len).collect::<Vec<_>>());
     assert!(backend.requests.lock().unwrap().len() > limits::BATCH_PARTS_IN_FLIGHT);
     let in_flight = backend.most_in_flight.load(Ordering::Relaxed);
     assert!((2..=limits::BATCH_PARTS_IN_FLIGHT).contains(&in_flight), "{in_flight}");
-    assert_eq!(Vec::from_iter(backend.ingress_stats().requests().into_values()), [1]);
+    assert_eq!(backend.ingress_stats().requests().into_values().collect::<Vec<_>>(), [1]);
 
     let records = || backend.usage().recent(|_| true)["requests"].clone();
     for _ in 0..9000 {
@@ -283,7 +283,7 @@ async fn full_queues_delay_a_list_within_a_bound_and_refuse_a_single_query() {
         assert_eq!(status, expected, "{answer}");
         assert_eq!(headers["x-pomona-class"], "interactive");
         if status == 200 {
-            assert_eq!(lengths(&answer), Vec::from_iter(input.iter().map(String::len)));
+            assert_eq!(lengths(&answer), input.iter().map(String::len).collect::<Vec<_>>());
         }
     }
 }

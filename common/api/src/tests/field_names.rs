@@ -139,7 +139,7 @@ async fn log_probabilities_spell_the_content() {
             let events = Reciter::new(say).ask(Protocol::Chat, &fields).await;
             let entries =
                 events.iter().filter_map(|event| event["choices"][0]["logprobs"]["content"].as_array());
-            let spelled = String::from_iter(entries.flatten().filter_map(|entry| entry["token"].as_str()));
+            let spelled: String = entries.flatten().filter_map(|entry| entry["token"].as_str()).collect();
             assert_eq!(spelled, content, "{say}, {stream}");
         }
     }

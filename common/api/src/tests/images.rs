@@ -63,7 +63,7 @@ async fn the_prompt_is_transformers_with_image_ids_in_the_placeholders() {
     assert_eq!(requests.len(), 2);
     for request in &requests {
         let placeholder = |id: &u32| if is_image_id(*id) { IMAGE_TOKEN } else { *id };
-        let prompt = Value::from_iter(request.prompt.iter().map(placeholder));
+        let prompt: Value = request.prompt.iter().map(placeholder).collect();
         assert_eq!(prompt, golden["one"]["prompt"]);
         assert_images(request, &["a.png"]);
         assert_eq!((request.images[0].width, request.images[0].height), (320, 224));

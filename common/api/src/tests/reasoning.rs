@@ -32,7 +32,7 @@ async fn an_end_token_within_reasoning_closes_it_and_the_answer_goes_on() {
             );
 
             let requests = model.requests.lock().unwrap();
-            let resumes = Vec::from_iter(requests.iter().map(|request| text_of(&request.resume)));
+            let resumes: Vec<_> = requests.iter().map(|request| text_of(&request.resume)).collect();
             assert_eq!(resumes, [String::new(), format!("{say}</think>")], "{protocol:?}");
         }
     }
@@ -49,8 +49,8 @@ async fn each_of_several_answers_goes_on_with_its_own_seed_and_is_counted_once()
     }
     assert_eq!(chat["usage"]["completion_tokens"], 3 * format!("{UNCLOSED}</think>{RESUMED}").len());
 
-    let mut seeds =
-        Vec::from_iter(model.requests.lock().unwrap().iter().map(|request| request.sampling.seed));
+    let mut seeds: Vec<_> =
+        model.requests.lock().unwrap().iter().map(|request| request.sampling.seed).collect();
     seeds.sort_unstable();
     assert_eq!(seeds, [7, 7, 8, 8, 9, 9]);
 }
@@ -151,7 +151,7 @@ async fn a_seed_of_minus_one_is_random() {
         model.ask(Protocol::Chat, &json!({ "seed": seed })).await;
     }
 
-    let seeds = Vec::from_iter(model.requests.lock().unwrap().iter().map(|request| request.sampling.seed));
+    let seeds: Vec<_> = model.requests.lock().unwrap().iter().map(|request| request.sampling.seed).collect();
     assert!(seeds[0] != seeds[1] && seeds[2] == seeds[3], "{seeds:?}");
 }
 

@@ -48,7 +48,7 @@ async fn events_and_usage_do_not_depend_on_the_tokens_in_a_chunk() {
             let last = events.last().unwrap();
             assert_eq!(last["usage"]["completion_tokens"], 7, "{last}");
             assert_eq!(reuse_of(&last["pomona"][0]), [3, 1, 5, 2]);
-            answers.push(Vec::from_iter(events.iter().map(|event| event["choices"].clone())));
+            answers.push(events.iter().map(|event| event["choices"].clone()).collect::<Vec<_>>());
         }
         let first = &answers[0][0][0];
         assert_eq!(first["text"], if stream { "a" } else { "abcd" });

@@ -37,9 +37,10 @@ impl Fake for Spoiling {
         assert!(request.resume.is_empty(), "a spoiled answer is continued");
         let mut started = self.started.lock().unwrap();
         let is_wrong = *started < self.wrong_answers;
-        let last = match is_wrong && *started >= self.unnoticed {
-            true => GenerationEvent::Failed(Failure::spoiled_answer()),
-            false => finished(),
+        let last = if is_wrong && *started >= self.unnoticed {
+            GenerationEvent::Failed(Failure::spoiled_answer())
+        } else {
+            finished()
         };
         *started += 1;
 

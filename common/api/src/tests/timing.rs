@@ -25,7 +25,7 @@ async fn long_prefill(protocol: Protocol, stream_options: Value) -> String {
 async fn a_prefill_shows_in_comments_and_chats_have_no_role_before_its_end() {
     for protocol in CHATS.into_iter().chain([Protocol::Text, Protocol::OllamaChat]) {
         let text = long_prefill(protocol, Value::Null).await;
-        let lines = Vec::from_iter(text.lines().filter(|line| line.contains("left_ms")));
+        let lines: Vec<_> = text.lines().filter(|line| line.contains("left_ms")).collect();
         if protocol == Protocol::OllamaChat {
             assert!(lines.is_empty(), "{text}");
         } else {
@@ -35,8 +35,9 @@ async fn a_prefill_shows_in_comments_and_chats_have_no_role_before_its_end() {
 
     // Comments do not put off the chunks that keep a client waiting.
     let role = json!({ "role": "assistant", "content": "" });
-    let deltas =
-        |text: String| Vec::from_iter(events(&text).iter().map(|chunk| chunk["choices"][0]["delta"].clone()));
+    let deltas = |text: String| {
+        events(&text).iter().map(|chunk| chunk["choices"][0]["delta"].clone()).collect::<Vec<_>>()
+    };
     let plain = deltas(long_prefill(Protocol::Chat, Value::Null).await);
     assert_eq!(plain, [json!({}), json!({}), role.clone(), json!({})]);
     let with_usage = deltas(long_prefill(Protocol::Chat, json!({ "include_usage": true })).await);

@@ -51,9 +51,10 @@ fn selected_prompt(text: &ModelText, request: &EncodeRequest) -> Result<Option<S
         return Ok(None);
     };
     let prompt = choice.among(&text.prompts())?;
-    match request.inputs().iter().any(Value::is_array) {
-        true => Err(out_of_range(choice.field(), "left out with token ids, which get no prefix")),
-        false => Ok(prompt),
+    if request.inputs().iter().any(Value::is_array) {
+        Err(out_of_range(choice.field(), "left out with token ids, which get no prefix"))
+    } else {
+        Ok(prompt)
     }
 }
 

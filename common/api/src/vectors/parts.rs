@@ -80,13 +80,13 @@ mod tests {
             let mut order = groups.concat();
             assert!(order.is_sorted_by_key(|index| Reverse(lengths[*index])));
             order.sort_unstable();
-            assert_eq!(order, Vec::from_iter(0..count));
+            assert_eq!(order, (0..count).collect::<Vec<_>>());
         }
     }
 
     #[test]
     fn batch_parts_shrink_towards_the_end_of_a_list() {
-        let sizes = Vec::from_iter(group(&[64; 2048], Class::Batch).iter().map(Vec::len));
+        let sizes: Vec<_> = group(&[64; 2048], Class::Batch).iter().map(Vec::len).collect();
         assert!(sizes.is_sorted_by_key(|size| Reverse(*size)), "{sizes:?}");
         assert_eq!(sizes[0] * 64, limits::ENCODING_PART_TOKENS);
         assert_eq!(sizes[sizes.len() - 2] * 64, MIN_PART_TOKENS);
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn parts_are_full() {
         let sizes =
-            |lengths: &[usize]| Vec::from_iter(group(lengths, Class::Interactive).iter().map(Vec::len));
+            |lengths: &[usize]| group(lengths, Class::Interactive).iter().map(Vec::len).collect::<Vec<_>>();
         assert_eq!(sizes(&[256; 40]), [16, 16, 8]);
         assert_eq!(sizes(&[5, 5000, 5]), [1, 2]);
     }

@@ -56,18 +56,24 @@ impl Ranking {
         scores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
         scores.truncate(self.top_n);
         if self.is_bare_list {
-            let results = Vec::from_iter(scores.into_iter().map(|(index, score)| TeiRanked {
-                index,
-                text: self.documents.get(index).map(String::as_str),
-                score,
-            }));
+            let results: Vec<_> = scores
+                .into_iter()
+                .map(|(index, score)| TeiRanked {
+                    index,
+                    text: self.documents.get(index).map(String::as_str),
+                    score,
+                })
+                .collect();
             return serde_json::to_vec(&results).map_err(unwritable);
         }
-        let results = Vec::from_iter(scores.into_iter().map(|(index, relevance_score)| Ranked {
-            index,
-            relevance_score,
-            document: self.documents.get(index).map(|text| Document { text }),
-        }));
+        let results: Vec<_> = scores
+            .into_iter()
+            .map(|(index, relevance_score)| Ranked {
+                index,
+                relevance_score,
+                document: self.documents.get(index).map(|text| Document { text }),
+            })
+            .collect();
         let response = Results {
             id: summary.request.to_string(),
             object: "list",

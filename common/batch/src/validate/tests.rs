@@ -146,7 +146,7 @@ fn embedding_inputs_are_bounded_across_lines() {
         )
     };
     let list = format!("[{}]", vec![r#""""#; limits::JOB_EMBEDDING_INPUTS as usize / 100 - 1].join(","));
-    let almost = Vec::from_iter((0..100).map(|id| line(id, &list))).join("\n");
+    let almost = (0..100).map(|id| line(id, &list)).collect::<Vec<_>>().join("\n");
     let many = |element: &str, count: usize| format!("[ {} ]", vec![element; count].join(", "));
     for (last, fits) in [
         (many(r#""a, b""#, 100), true),
@@ -157,7 +157,7 @@ fn embedding_inputs_are_bounded_across_lines() {
         let file = format!("{almost}\n{}", line(100, &last));
         let outcome = validate(&mut file.as_bytes(), None, &mut |_| Ok(())).unwrap();
         let faults = outcome.err().unwrap_or_default();
-        let found = Vec::from_iter(faults.iter().map(|fault| (fault.code.as_str(), fault.line)));
+        let found: Vec<_> = faults.iter().map(|fault| (fault.code.as_str(), fault.line)).collect();
         let expected = Vec::from_iter((!fits).then_some(("too_many_inputs", Some(101))));
         assert_eq!(found, expected);
     }

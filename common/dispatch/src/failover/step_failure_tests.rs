@@ -143,7 +143,7 @@ async fn a_spoiled_answer_is_neither_continued_nor_taken_for_complete() {
     let spoiled = GenerationEvent::Failed(Failure::spoiled_answer());
     for position in [2, TOKENS] {
         let answered = answer(&[Node::SpoiledAt(position), Node::Healthy]).await;
-        assert_eq!(answered, (Vec::from_iter(0..position), spoiled.clone(), vec![0]));
+        assert_eq!(answered, ((0..position).collect::<Vec<_>>(), spoiled.clone(), vec![0]));
     }
 }
 

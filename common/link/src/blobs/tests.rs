@@ -12,7 +12,7 @@ use super::*;
 
 fn names(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).unwrap();
-    Vec::from_iter(entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()))
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<Vec<_>>()
 }
 
 async fn store(folder: &BlobFolder, content: &[u8]) -> BlobRef {

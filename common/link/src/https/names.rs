@@ -36,7 +36,7 @@ impl Names {
     ) -> Self {
         let addresses = addresses.into_iter().map(|address| address.to_canonical());
         let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-        let hosts = BTreeSet::from_iter(machine.into_iter().filter_map(local_name)).into_iter();
+        let hosts = machine.into_iter().filter_map(local_name).collect::<BTreeSet<_>>().into_iter();
         Self {
             hosts: hosts.chain(["localhost".to_owned()]).collect(),
             addresses: addresses

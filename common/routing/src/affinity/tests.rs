@@ -229,7 +229,7 @@ fn a_standby_copy_is_a_source_for_its_holder_and_draws_no_turn() {
     let next = agent_turn(1, 100_000);
     assert_eq!(sources_among(&affinity, &next), [8]);
     let hits = affinity.hits(next.class, &PrefixHashes::of(&next), SECOND);
-    assert_eq!(Vec::from_iter(hits.into_keys()), [node(9)]);
+    assert_eq!(hits.into_keys().collect::<Vec<_>>(), [node(9)]);
     assert_eq!(sources_among(&affinity, &agent_turn(1, 200_000)), [8, 7, 8]);
 }
 

@@ -143,10 +143,7 @@ impl CopyQueue {
 /// Whether `later` belongs to the conversation of `earlier`. A new question may rewrite the tool loop before it.
 fn continues(later: &Request, earlier: &Request) -> bool {
     let (question_end, prompt_end) = message_ends(earlier);
-    let shared = match message_ends(later).0 > question_end {
-        true => question_end,
-        false => prompt_end,
-    };
+    let shared = if message_ends(later).0 > question_end { question_end } else { prompt_end };
     (&later.model, later.cache_salt) == (&earlier.model, earlier.cache_salt)
         && later.prompt.starts_with(&earlier.prompt[..shared])
 }

@@ -35,10 +35,11 @@ pub(super) fn history(messages: &[Message]) -> Vec<Message> {
 
 /// Only the results as text.
 pub(super) fn with_results(messages: Vec<Message>) -> Vec<Message> {
-    joined(messages.into_iter().map(|turn| match turn.role == "tool" {
-        true => (true, message(&turn)),
-        false => (false, turn),
-    }))
+    joined(
+        messages
+            .into_iter()
+            .map(|turn| if turn.role == "tool" { (true, message(&turn)) } else { (false, turn) }),
+    )
 }
 
 /// Lets results share a turn with the user messages beside them. Each message comes with whether it was a result.
@@ -61,7 +62,7 @@ fn joined(messages: impl Iterator<Item = (bool, Message)>) -> Vec<Message> {
 /// tags, which Pomona reads from any model.
 pub(super) fn inline_calls(turn: &mut Message, format: CallFormat) {
     let calls: Vec<&Call> = turn.tool_calls.iter().map(|call| &call.function).collect();
-    let each = |write: fn(&Call) -> String| Vec::from_iter(calls.iter().copied().map(write));
+    let each = |write: fn(&Call) -> String| calls.iter().copied().map(write).collect::<Vec<_>>();
     let line_break = if turn.content.is_empty() { "" } else { "\n" };
     let text = match format {
         _ if calls.is_empty() => return,
@@ -93,7 +94,7 @@ fn function_call(call: &Call) -> String {
         let value = value.as_str().map_or_else(|| python_json(value), str::to_owned);
         format!("<parameter={key}>\n{value}\n</parameter>\n")
     });
-    format!("{OPEN}\n<function={}>\n{}</function>\n{CLOSE}", call.name, String::from_iter(parameters))
+    format!("{OPEN}\n<function={}>\n{}</function>\n{CLOSE}", call.name, parameters.collect::<String>())
 }
 
 fn python_call(call: &Call) -> String {

@@ -17,9 +17,10 @@ pub(super) enum Turn<'a> {
 impl<'a> Turn<'a> {
     /// Leaves the tags of images in the text.
     pub(super) fn of_text(message: &'a Message, needs_parts: bool) -> Self {
-        match needs_parts {
-            true => Self::of_parts(message, vec![text_part(&message.content)]),
-            false => Self::Text(message),
+        if needs_parts {
+            Self::of_parts(message, vec![text_part(&message.content)])
+        } else {
+            Self::Text(message)
         }
     }
 

@@ -90,10 +90,8 @@ impl Envelope {
     }
 
     fn member(&mut self, text: &mut Cursor<'_>, draft: &mut Draft) -> Result<(), Halt> {
-        let key = match text.sees_any(&["\"", "'"])? {
-            true => quoted(text)?,
-            false => text.take_while(char::is_alphabetic)?,
-        };
+        let key =
+            if text.sees_any(&["\"", "'"])? { quoted(text)? } else { text.take_while(char::is_alphabetic)? };
         require(text.eat_after_blank(":")?)?;
         *text = text.after_blank()?;
         self.state = match key {

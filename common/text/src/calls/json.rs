@@ -166,9 +166,10 @@ impl JsonReader {
             '\\' if quote != TOKEN_QUOTE => self.escape(quote == "'" || self.has_keywords, text)?,
             character => character,
         };
-        match is_key {
-            true => self.token.push(character),
-            false => draft.character(character),
+        if is_key {
+            self.token.push(character)
+        } else {
+            draft.character(character)
         }
         Ok(())
     }
@@ -208,10 +209,8 @@ impl JsonReader {
     fn bare(&mut self, is_key: bool, text: &mut Cursor<'_>, draft: &mut Draft) -> Result<(), Halt> {
         let bracket = self.open.last().map(|(bracket, _)| *bracket);
         let key_end = self.key_end().unwrap_or_default();
-        let is_end = |next: char| match is_key {
-            true => key_end.contains(next),
-            false => next == ',' || Some(next) == bracket,
-        };
+        let is_end =
+            |next: char| if is_key { key_end.contains(next) } else { next == ',' || Some(next) == bracket };
         if text.peek()?.is_some_and(|next| !is_end(next)) {
             let next = text.take()?;
             let is_plain = next.is_alphanumeric() || next.is_whitespace() || "_-+.$".contains(next);

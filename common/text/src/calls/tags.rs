@@ -68,9 +68,10 @@ impl Dialect {
     fn name<'a>(&self, text: &mut Cursor<'a>) -> Result<Option<&'a str>, Halt> {
         let has_own_tag = self.call != self.outer;
         let name = text.take_while(|next| !"<>\n".contains(next) && (has_own_tag || next != ' '))?;
-        let is_name = match has_own_tag {
-            true => text.eat(">")?,
-            false => text.after_blank()?.sees_any(&[self.key[0], self.call[1]])?,
+        let is_name = if has_own_tag {
+            text.eat(">")?
+        } else {
+            text.after_blank()?.sees_any(&[self.key[0], self.call[1]])?
         };
         Ok(is_name.then(|| unquoted(name)))
     }
@@ -297,17 +298,20 @@ impl Tagged {
         let mut next = text;
         if let Some(key) = self.dialect.key(&mut next)? {
             let types = draft.container_types();
-            let is_argument = match is_at_line_start {
-                true => types.declares(key) != Some(false),
-                false => types.requires(key) && (!self.value.begins_on_new_line || next.sees("\n")?),
+            let is_argument = if is_at_line_start {
+                types.declares(key) != Some(false)
+            } else {
+                types.requires(key) && (!self.value.begins_on_new_line || next.sees("\n")?)
             };
             return Ok(is_argument && !draft.has_key(key));
         }
         let mut next = text;
-        match call != outer && next.eat(call[1])? {
+        if call != outer && next.eat(call[1])? {
             // A call that follows directly may be a part of the value.
-            true => Ok(next.ends_or_sees(&[])? || self.ends_answer(next.after_blank()?)?),
-            false => Ok(!self.value.has_outer_tag && self.ends_answer(next)?),
+
+            Ok(next.ends_or_sees(&[])? || self.ends_answer(next.after_blank()?)?)
+        } else {
+            Ok(!self.value.has_outer_tag && self.ends_answer(next)?)
         }
     }
 
@@ -323,10 +327,8 @@ fn add_typed(text: &str, draft: &mut Draft) {
     let types = draft.value_types();
     let is_json =
         || serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() || ["True", "False"].contains(&text);
-    let read = json::read(text).filter(|(value, _)| match types.is_unknown() {
-        true => is_json(),
-        false => !types.prefers_text(text, value),
-    });
+    let read = json::read(text)
+        .filter(|(value, _)| if types.is_unknown() { is_json() } else { !types.prefers_text(text, value) });
     match read {
         Some((_, json)) => draft.value(&json),
         None => draft.string(text),

@@ -48,10 +48,7 @@ impl ReasoningCalls {
     pub(crate) fn finish(mut self, parts: &mut Vec<Part>) {
         self.reader.finish(&mut self.calls);
         self.release(parts);
-        match self.calls.is_empty() {
-            true => self.close(parts),
-            false => parts.append(&mut self.calls),
-        }
+        if self.calls.is_empty() { self.close(parts) } else { parts.append(&mut self.calls) }
     }
 
     /// Returns everything up to the last text as reasoning.

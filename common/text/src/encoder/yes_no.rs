@@ -63,7 +63,8 @@ mod tests {
 
     /// Each ASCII character is a token, with its code as id.
     fn reranker(max_tokens: u32) -> ModelText {
-        let vocab = Map::from_iter((0..128_u8).map(|code| (char::from(code).to_string(), Value::from(code))));
+        let vocab: Map<_, _> =
+            (0..128_u8).map(|code| (char::from(code).to_string(), Value::from(code))).collect();
         let special = |id: u32, content: &str| {
             json!({
                 "id": id, "content": content, "special": true, "single_word": false, "lstrip": false,

@@ -64,14 +64,8 @@ impl Marks {
                     None => None,
                 },
                 repository: REPOSITORY_MARKS.into_iter().find_map(id).filter(|_| !is_mellum),
-                file: match is_mellum {
-                    true => id("<filename>"),
-                    false => FILE_MARKS.into_iter().find_map(id),
-                },
-                order: match is_mellum || middle.is_none() {
-                    true => Order::SuffixFirst,
-                    false => Order::PrefixFirst,
-                },
+                file: if is_mellum { id("<filename>") } else { FILE_MARKS.into_iter().find_map(id) },
+                order: if is_mellum || middle.is_none() { Order::SuffixFirst } else { Order::PrefixFirst },
             })
         })
     }

@@ -109,7 +109,7 @@ fn marks_and_special_tokens_in_files_stay_text() {
          <|fim_prefix|>{text}{text}<|fim_suffix|>{text}<|fim_middle|>"
     );
     assert_eq!(model.text_of(&encoded.ids), expected);
-    let marks = Vec::from_iter(encoded.ids.into_iter().filter(|id| *id >= BOS));
+    let marks: Vec<_> = encoded.ids.into_iter().filter(|id| *id >= BOS).collect();
     assert_eq!(marks, [132, 133, 133, 129, 130, 131]);
     // Added tokens for ordinary text still apply.
     let indented = encode(&model, &Fill::new("    ".into(), String::new()), 4096);
@@ -147,7 +147,7 @@ fn oldest_files_are_dropped_whole() {
         let encoded = encode(&model, &fill, context);
         let prompt = model.text_of(&encoded.ids);
         let names = prompt.split("<|file_sep|>").filter_map(|file| file.strip_suffix(text.as_str()));
-        assert_eq!(Vec::from_iter(names.map(str::trim_end)), expected);
+        assert_eq!(names.map(str::trim_end).collect::<Vec<_>>(), expected);
         assert_eq!(encoded.is_truncated, expected.len() < 3);
     }
 }

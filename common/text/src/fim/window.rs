@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn prefix_beginning_rarely_moves_while_the_file_grows_or_slides() {
-        let (window, file) = (Window::of(32_768), Vec::from_iter(0..10_000));
+        let (window, file) = (Window::of(32_768), (0..10_000).collect::<Vec<_>>());
         assert_eq!(window.start(&file[..1536], 0), 0);
         for sent in [10_000, 2500] {
             let mut beginnings = Vec::new();

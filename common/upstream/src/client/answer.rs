@@ -72,12 +72,13 @@ impl CompletionStream {
         }
         let mut body = response.into_body();
         let deadline = Instant::now() + first_text;
-        let ready = match is_document {
-            true => match timeout_at(deadline, read_some(&mut body, EMBEDDINGS_BYTES)).await {
+        let ready = if is_document {
+            match timeout_at(deadline, read_some(&mut body, EMBEDDINGS_BYTES)).await {
                 Ok(read) => embeddings(&read),
                 Err(_) => Err(UpstreamError::Silent(Phase::FirstText)),
-            },
-            false => Ok(VecDeque::new()),
+            }
+        } else {
+            Ok(VecDeque::new())
         };
         let ready = match ready {
             Ok(ready) => ready,

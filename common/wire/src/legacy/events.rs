@@ -45,11 +45,10 @@ fn failure_for(failure: Failure, protocol: u16) -> Failure {
     match failure {
         Failure::GpuLimited(refusal) if protocol < GPU_LIMITS_SINCE => {
             let (tokens, context) = (refusal.tokens, refusal.limit);
-            match refusal.has_ended_engine && knows_device_failures {
-                true => {
-                    Failure::DeviceFailed { detail: refusal.to_string(), too_long: Some((tokens, context)) }
-                }
-                false => Failure::ContextExceeded { tokens, context },
+            if refusal.has_ended_engine && knows_device_failures {
+                Failure::DeviceFailed { detail: refusal.to_string(), too_long: Some((tokens, context)) }
+            } else {
+                Failure::ContextExceeded { tokens, context }
             }
         }
         Failure::DeviceFailed { .. } if !knows_device_failures => {

@@ -14,10 +14,7 @@ pub(super) fn set(state: &mut ClusterState, target: DialTarget, address: Option<
         Some(address) => state.dials.insert(target, address.clone()),
         None => state.dials.remove(&target),
     };
-    match before.as_ref() == address {
-        true => Reply::Unchanged,
-        false => Reply::Done,
-    }
+    if before.as_ref() == address { Reply::Unchanged } else { Reply::Done }
 }
 
 fn refusal(state: &ClusterState, target: DialTarget) -> Option<String> {

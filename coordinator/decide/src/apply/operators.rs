@@ -70,10 +70,7 @@ pub(super) fn revoke(state: &mut ClusterState, name: &str, node: Option<NodeId>)
         tokens.retain(|id, _| operators.of_tokens.get(id).is_none_or(|operator| operator != name));
         operators.of_tokens.retain(|_, operator| operator != name);
     }
-    match operators.of_nodes.len() + operators.of_tokens.len() < before {
-        true => Reply::Done,
-        false => Reply::Unchanged,
-    }
+    if operators.of_nodes.len() + operators.of_tokens.len() < before { Reply::Done } else { Reply::Unchanged }
 }
 
 /// Gives a token's grant to the node that used it. A member that joins again keeps its role and any earlier grant.

@@ -14,7 +14,7 @@ pub(super) fn stop(state: &mut ClusterState, model: &ModelName, node: Option<Nod
         return Reply::Refused(format!("`{model}` is not in the catalogue: `pomona models` lists what is"));
     }
     let named = state.nodes.keys().filter(|id| node.is_none_or(|node| node == **id));
-    let stops = Vec::from_iter(named.map(|id| (*id, now_s)));
+    let stops: Vec<_> = named.map(|id| (*id, now_s)).collect();
     if stops.is_empty() {
         return Reply::Refused("there is no such node: `pomona nodes` lists them".into());
     }

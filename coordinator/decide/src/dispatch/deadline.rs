@@ -41,10 +41,7 @@ impl Cluster<'_> {
         let (source, tokens) = request.hints.kv_source.zip(request.hints.kv_source_tokens)?;
         let record = self.state.catalogue.get(&request.model)?;
         let bytes = u64::from(tokens.checked_sub(cached)?).saturating_mul(record.kv_bytes_per_token);
-        let rate = match self.state.is_personal(source) {
-            true => LAPTOP_RATE,
-            false => WIRED_RATE,
-        };
+        let rate = if self.state.is_personal(source) { LAPTOP_RATE } else { WIRED_RATE };
         Some((tokens, Duration::from_millis(bytes / (rate / 1000))))
     }
 }

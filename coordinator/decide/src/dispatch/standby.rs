@@ -49,10 +49,7 @@ impl Cluster<'_> {
         targets.retain(|id| {
             *id != turn.holder && find(*id).is_some_and(|node| self.takes_copy(node, &turn.request))
         });
-        match targets.is_empty() {
-            true => Err(NoCopy::NoTarget),
-            false => Ok(targets),
-        }
+        if targets.is_empty() { Err(NoCopy::NoTarget) } else { Ok(targets) }
     }
 
     /// Whether a rack machine could continue the conversation. Load and late reports do not count: they pass, and

@@ -149,9 +149,10 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
             continue;
         }
 
-        let (destinations, blocked) = match is_offered {
-            true => choose(state, &remaining, model, &mut assigned),
-            false => (Vec::new(), Some(Rejected::Withheld.to_string())),
+        let (destinations, blocked) = if is_offered {
+            choose(state, &remaining, model, &mut assigned)
+        } else {
+            (Vec::new(), Some(Rejected::Withheld.to_string()))
         };
         let could_keep = |site: &&Site<'_>| site.stores_same(model) || site.could_store(model, 0).is_ok();
         let mut declining = remaining.iter().filter(|site| !site.node.audience.is_team());

@@ -62,7 +62,7 @@ pub fn switch(
 
     // If the model is already assigned to a node, but its load is waiting for other models' requests to finish, move it
     // only to a node where the models to evict are idle.
-    let blocked = Vec::from_iter(places.iter().map(|site| site.id));
+    let blocked: Vec<_> = places.iter().map(|site| site.id).collect();
     let has_place = !blocked.is_empty();
     let crowded = planning.crowded_sites(model, request);
     let priority = EvictionPriority::of(request, own);
@@ -114,7 +114,7 @@ pub fn switchable<'m>(
 ) -> BTreeSet<ModelName> {
     let mut planning = Planning::new(state, inventory, now_s);
     let declining = inventory.iter().filter(|(_, node)| !node.audience.is_team());
-    let origins = Vec::from_iter([None].into_iter().chain(declining.map(|(id, _)| Some(*id))));
+    let origins: Vec<_> = [None].into_iter().chain(declining.map(|(id, _)| Some(*id))).collect();
 
     let mut found = BTreeSet::new();
     for model in planning.records(models.into_iter()) {
@@ -236,7 +236,7 @@ impl<'a> Planning<'a> {
     }
 
     fn eviction(&self, site: &Site<'a>, victims: &[&ModelRecord]) -> Eviction {
-        let victims = Vec::from_iter(victims.iter().map(|victim| victim.name.clone()));
+        let victims: Vec<_> = victims.iter().map(|victim| victim.name.clone()).collect();
         let disruption = Disruption {
             // Models that the plan has already removed from the node have to finish their requests too.
             is_active: site.node.loaded.iter().any(|loaded| {

@@ -56,7 +56,7 @@ impl BatchBook {
     /// Lists the jobs of this owner, newest first.
     pub fn jobs_of(&self, owner: BatchOwner) -> Vec<(BatchId, &JobRecord)> {
         let jobs = self.jobs.keys();
-        let mut jobs = Vec::from_iter(jobs.filter_map(|id| Some((*id, self.job(owner, *id)?))));
+        let mut jobs: Vec<_> = jobs.filter_map(|id| Some((*id, self.job(owner, *id)?))).collect();
         jobs.sort_by_key(|(_, job)| Reverse(job.number));
         jobs
     }

@@ -71,7 +71,8 @@ impl ClusterState {
     /// Lists the files that [`Self::file_for`] finds, newest first.
     pub fn files_for(&self, caller: BatchOwner, now_s: u64) -> Vec<(FileId, &FileRecord)> {
         let ids = self.batches.files.keys();
-        let mut files = Vec::from_iter(ids.filter_map(|id| Some((*id, self.file_for(caller, *id, now_s)?))));
+        let mut files: Vec<_> =
+            ids.filter_map(|id| Some((*id, self.file_for(caller, *id, now_s)?))).collect();
         files.sort_by_key(|(_, file)| Reverse(file.number));
         files
     }
@@ -79,7 +80,7 @@ impl ClusterState {
     /// Lists the jobs that this caller may see, newest first.
     pub fn jobs_for(&self, caller: BatchOwner) -> Vec<(BatchId, &JobRecord)> {
         let ids = self.batches.jobs.keys();
-        let mut jobs = Vec::from_iter(ids.filter_map(|id| Some((*id, self.job_for(caller, *id)?))));
+        let mut jobs: Vec<_> = ids.filter_map(|id| Some((*id, self.job_for(caller, *id)?))).collect();
         jobs.sort_by_key(|(_, job)| Reverse(job.number));
         jobs
     }

@@ -167,7 +167,7 @@ fn a_returning_node_keeps_its_place_and_is_updated_but_an_unrelated_model_is_not
     assert_eq!(copies.len(), 1);
     assert_eq!((copies[0].node, &copies[0].sources), (MINI, &vec![OPERATOR]));
     let moves = plan(&world.state, &world.inventory, 0).step.unwrap().moves;
-    let unloaded = Vec::from_iter(moves.iter().filter(|one| !one.load).map(|one| one.node));
+    let unloaded: Vec<_> = moves.iter().filter(|one| !one.load).map(|one| one.node).collect();
     assert_eq!(unloaded, [LAPTOP]);
 }
 

@@ -249,7 +249,7 @@ fn concurrent_copies_are_limited_on_200_machines() {
 
 #[test]
 fn copies_on_demand_leave_disk_for_a_last_copy() {
-    let all = Vec::from_iter(0..12);
+    let all: Vec<_> = (0..12).collect();
     let mut world =
         cluster(&[20; 13], &[(Laptop, 512, 500, &all[..]), (Rack, 32, 200, &[]), (Rented, 32, 500, &[12])]);
     world.state.placement.availability.insert(node(2), Availability::Cordoned);
@@ -385,7 +385,7 @@ fn last_copies_of_many_nodes_spread_over_the_rack() {
         world.drain(i);
     }
     let destinations = world.at_risk().into_iter().flat_map(|copy| copy.destinations);
-    assert_eq!(Vec::from_iter(destinations), [10, 11, 12, 13].map(node));
+    assert_eq!(destinations.collect::<Vec<_>>(), [10, 11, 12, 13].map(node));
 }
 
 #[test]
@@ -456,7 +456,7 @@ proptest! {
     ) {
         let mut world = World::new(&models.iter().map(|(gib, ..)| *gib).collect::<Vec<_>>());
         for (i, (role, gib, disk_gib, stored)) in nodes.iter().enumerate() {
-            world.join(i, (*role, *gib, *disk_gib, &Vec::from_iter(stored.iter().copied())));
+            world.join(i, (*role, *gib, *disk_gib, &stored.iter().copied().collect::<Vec<_>>()));
         }
         for (i, (_, used, private)) in models.iter().enumerate() {
             world.state.catalogue.get_mut(&name(i)).unwrap().digests.weights = format!("w{i}");

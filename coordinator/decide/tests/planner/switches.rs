@@ -203,9 +203,10 @@ fn a_request_waits_for_a_model_that_a_more_urgent_class_uses() {
         world.reports_use(1, user, 10);
         for class in Class::ALL {
             let found = world.switch(&Request { class, ..Request::new(name(1)) }, None).unwrap();
-            match user.is_some_and(|user| user < class) {
-                true => assert_eq!(found, Switch::Wait(node(1))),
-                false => assert!(matches!(found, Switch::Step(_)), "{user:?} {class}: {found:?}"),
+            if user.is_some_and(|user| user < class) {
+                assert_eq!(found, Switch::Wait(node(1)))
+            } else {
+                assert!(matches!(found, Switch::Step(_)), "{user:?} {class}: {found:?}")
             }
         }
     }

@@ -71,7 +71,7 @@ fn the_latest_records_name_their_senders() {
 
     let name_of = |sender| Some(String::from(if sender == IngressId::Node(ADA) { "ada" } else { "bob" }));
     for ledger in [ledger, peer] {
-        let names = Vec::from_iter(ledger.latest(name_of).iter().map(|record| record["sender"].clone()));
+        let names: Vec<_> = ledger.latest(name_of).iter().map(|record| record["sender"].clone()).collect();
         assert_eq!(names, [json!("ada"), json!("bob"), json!(null)]);
     }
 }
@@ -123,7 +123,7 @@ fn an_older_ledger_gets_unchanged_records_and_no_senders() {
     deliver(&ledger, Origin::Node(ADA), &[line(2)]);
     // After a downgrade, the peer sends the cursors that it has stored.
     let pages = ledger.read_after(&peer.stored_cursors(origin)).unwrap();
-    let sent = Vec::from_iter(pages.iter().map(|(book, page)| (*book, page.lines.clone())));
+    let sent: Vec<_> = pages.iter().map(|(book, page)| (*book, page.lines.clone())).collect();
     assert_eq!(sent, [(Book::Usage(month), vec![line(2)])]);
     peer.add_pages(origin, pages).unwrap();
     assert_eq!(senders(&peer), ["(unknown) 2", "ada 1"]);

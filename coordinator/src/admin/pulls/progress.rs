@@ -80,10 +80,7 @@ fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict) -> Stag
         Verdict::Holds { loaded: Some(true), .. } => return Stage::Ready,
         Verdict::Holds { .. } if running.is_some() || !has_failed => {
             let (done, total) = running.map_or((0, 0), |running| (running.done, running.total));
-            return match is_stored {
-                true => Stage::Loading { done, total },
-                false => Stage::Copying { done, total },
-            };
+            return if is_stored { Stage::Loading { done, total } } else { Stage::Copying { done, total } };
         }
         Verdict::Holds { .. } if is_stored => {
             "the engine failed to load it: see `pomona logs` there".to_owned()
@@ -92,8 +89,5 @@ fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict) -> Stag
         Verdict::Could(_) => format!("not planned there: see `pomona plan explain {}`", record.name),
         Verdict::Cannot(rejected) => rejected.to_string(),
     };
-    match is_stored {
-        true => Stage::Stored { reason },
-        false => Stage::Blocked { reason },
-    }
+    if is_stored { Stage::Stored { reason } } else { Stage::Blocked { reason } }
 }

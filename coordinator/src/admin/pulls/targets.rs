@@ -91,11 +91,12 @@ pub(super) fn select<'a>(
     if !targets.is_empty() {
         return Ok((targets, skipped));
     }
-    let pools = Vec::from_iter(pools.iter().map(ToString::to_string)).join(" or ");
-    let reasons = Vec::from_iter(skipped.iter().map(|one| format!("{}: {}", one.node, one.reason)));
-    Err(match reasons.is_empty() {
-        true => format!("the cluster has no {pools} machine: `pomona nodes` shows each one's role"),
-        false => format!("no {pools} machine can take the model ({})", reasons.join("; ")),
+    let pools = pools.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ");
+    let reasons: Vec<_> = skipped.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
+    Err(if reasons.is_empty() {
+        format!("the cluster has no {pools} machine: `pomona nodes` shows each one's role")
+    } else {
+        format!("no {pools} machine can take the model ({})", reasons.join("; "))
     })
 }
 
@@ -111,12 +112,13 @@ pub(super) fn downloader<'a>(targets: &[&'a Candidate], has_token: bool) -> Resu
         )
     });
     best.copied().ok_or_else(|| {
-        let names = Vec::from_iter(targets.iter().map(|node| node.name.as_str())).join(", ");
-        match targets.iter().all(|node| node.is_outdated) {
-            true => format!(
+        let names = targets.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+        if targets.iter().all(|node| node.is_outdated) {
+            format!(
                 "Pomona on {names} {TOO_OLD_TO_DOWNLOAD}: update it, or pull the model without --node and --pool first, so that it is copied"
-            ),
-            false => format!("no answer from {names}: see `pomona nodes`, and pull again"),
+            )
+        } else {
+            format!("no answer from {names}: see `pomona nodes`, and pull again")
         }
     })
 }

@@ -79,7 +79,7 @@ impl Holders {
 
     /// Lists the blobs of all members that answer.
     pub(super) async fn list(&self, members: &[Member]) -> Listings {
-        let holders = Vec::from_iter(members.iter().map(|member| member.holder));
+        let holders: Vec<_> = members.iter().map(|member| member.holder).collect();
         let mut asked = Vec::new();
         for holder in &holders {
             asked.push(self.list_one(*holder));
@@ -89,9 +89,10 @@ impl Holders {
     }
 
     async fn list_one(&self, holder: Holder) -> Option<BTreeMap<BlobRef, StoredBlob>> {
-        let listed = match holder == self.own() {
-            true => self.folder().list().await.map_err(TransferError::from),
-            false => self.client(holder).ok()?.list().await,
+        let listed = if holder == self.own() {
+            self.folder().list().await.map_err(TransferError::from)
+        } else {
+            self.client(holder).ok()?.list().await
         };
         let listed = listed.inspect_err(|error| tracing::debug!(?holder, %error, "cannot list blobs"));
         Some(listed.ok()?.into_iter().map(|stored| (stored.blob, stored)).collect())
@@ -99,9 +100,10 @@ impl Holders {
 
     /// The blobs that a coordinator is about to propose; `None` if it does not answer.
     pub(super) async fn pinned(&self, holder: Holder) -> Option<Vec<BlobRef>> {
-        match holder == self.own() {
-            true => Some(self.folder().pinned()),
-            false => self.client(holder).ok()?.pinned().await.ok(),
+        if holder == self.own() {
+            Some(self.folder().pinned())
+        } else {
+            self.client(holder).ok()?.pinned().await.ok()
         }
     }
 

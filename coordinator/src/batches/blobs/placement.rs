@@ -97,7 +97,7 @@ impl Survey {
     /// Counts the machines that had a blob when they were last listed.
     pub(super) fn machines_with(&self, blob: BlobRef, members: &[Member]) -> usize {
         let holding = members.iter().filter(|member| self.has(member.holder, blob));
-        BTreeSet::from_iter(holding.map(|member| member.machine)).len()
+        holding.map(|member| member.machine).collect::<BTreeSet<_>>().len()
     }
 
     pub(super) fn is_present(&self, holder: Holder) -> bool {
@@ -132,16 +132,14 @@ pub(super) fn repair(blob: BlobRef, own: Holder, members: &[Member], survey: &Su
         return None;
     }
     let step = if survey.has(own, blob) {
-        let mut present = Vec::from_iter(targets(members, own).iter().map(|member| member.holder));
+        let mut present: Vec<_> = targets(members, own).iter().map(|member| member.holder).collect();
         present.retain(|holder| survey.is_present(*holder));
         (!present.is_empty()).then_some(RepairStep::Send(present))?
     } else {
         RepairStep::Fetch
     };
-    let reason = match gone.is_empty() {
-        true => "only one machine has it",
-        false => "its other holder has been absent for long",
-    };
+    let reason =
+        if gone.is_empty() { "only one machine has it" } else { "its other holder has been absent for long" };
     Some(Repair { step, reason })
 }
 
@@ -220,7 +218,7 @@ mod tests {
     }
 
     fn order(state: &ClusterState, own: Holder) -> Vec<Holder> {
-        Vec::from_iter(targets(&members(state), own).iter().map(|member| member.holder))
+        targets(&members(state), own).iter().map(|member| member.holder).collect::<Vec<_>>()
     }
 
     #[test]

@@ -193,7 +193,7 @@ fn refusal(faults: &[Fault]) -> Error {
         Some(number) => format!("requests.{}: {}", number.saturating_sub(1), fault.message),
         None => fault.message.clone(),
     });
-    let mut message = Vec::from_iter(named).join("; ");
+    let mut message = named.collect::<Vec<_>>().join("; ");
     if faults.len() > limits::JOB_ERRORS {
         message.push_str("; and more");
     }
@@ -210,10 +210,9 @@ mod tests {
 
     #[test]
     fn refused_message_batch_names_its_first_requests() {
-        let faults = Vec::from_iter(
-            (1..=20)
-                .map(|number| Fault { line: Some(number), ..Fault::new("invalid_value", None, "no model") }),
-        );
+        let faults: Vec<_> = (1..=20)
+            .map(|number| Fault { line: Some(number), ..Fault::new("invalid_value", None, "no model") })
+            .collect();
         let Error(reply) = refusal(&faults);
         assert_eq!(reply.status, StatusCode::BAD_REQUEST);
         assert!(reply.message.starts_with("requests.0: no model; requests.1: "));

@@ -62,7 +62,7 @@ pub(super) fn details(state: &ClusterState, job: &JobRecord, waiting: Option<&st
         "joules": totals.joules,
         "own_joules": totals.own_joules,
         "metered_tokens": totals.metered_tokens,
-        "machines": Vec::from_iter(machines),
+        "machines": machines.collect::<Vec<_>>(),
         "waiting": waiting,
     })
 }

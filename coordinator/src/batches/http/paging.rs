@@ -86,7 +86,7 @@ impl PageRequest {
         // A page before a cursor ends at that cursor.
         let skipped = self.before.map_or(0, |_| surplus);
         let page = records.into_iter().skip(skipped).take(self.limit);
-        let data = Vec::from_iter(page.map(|(_, record)| render(record)));
+        let data: Vec<_> = page.map(|(_, record)| render(record)).collect();
         json!({
             "object": "list",
             "first_id": data.first().map(|first| &first["id"]),
@@ -123,7 +123,7 @@ mod tests {
             (ANTHROPIC, "limit=2&before_id=1", vec![3, 2], true),
             (ANTHROPIC, "limit=2&before_id=3", vec![6, 5], false),
         ] {
-            let data = Vec::from_iter(ids.iter().map(|id: &u64| json!({ "id": id })));
+            let data: Vec<_> = ids.iter().map(|id: &u64| json!({ "id": id })).collect();
             let expected = json!({
                 "object": "list", "first_id": ids.first(), "last_id": ids.last(), "has_more": has_more, "data": data,
             });

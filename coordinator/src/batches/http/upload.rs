@@ -210,7 +210,7 @@ mod tests {
     fn body(content: &str, chunk_bytes: usize, is_cut: bool) -> Body {
         let chunks = content.as_bytes().chunks(chunk_bytes).map(|chunk| Ok(chunk.to_vec()));
         let cut = is_cut.then(|| Err(io::Error::other("cut")));
-        Body::from_stream(stream::iter(Vec::from_iter(chunks.chain(cut))))
+        Body::from_stream(stream::iter(chunks.chain(cut).collect::<Vec<_>>()))
     }
 
     async fn read(body: Body) -> Result<(Form, Vec<u8>), &'static str> {

@@ -217,11 +217,8 @@ impl Room {
     /// The present members that may hold a waiting line of so many tokens, if the model is stopped on all of them.
     pub(super) fn stops_in_the_way(&self, tokens: u32, is_stopped: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let large = self.unloaded.iter().filter(|(_, possible)| *possible >= tokens);
-        let nodes = Vec::from_iter(large.map(|(node, _)| *node));
-        match nodes.iter().copied().all(is_stopped) {
-            true => nodes,
-            false => Vec::new(),
-        }
+        let nodes: Vec<_> = large.map(|(node, _)| *node).collect();
+        if nodes.iter().copied().all(is_stopped) { nodes } else { Vec::new() }
     }
 
     pub(super) fn has_absent_holder(&self) -> bool {

@@ -344,7 +344,7 @@ mod tests {
                 }
             }
             ended.sort_unstable();
-            prop_assert_eq!(ended, Vec::from_iter(0..30u32));
+            prop_assert_eq!(ended, (0..30u32).collect::<Vec<_>>());
             prop_assert!(queue.is_empty());
         }
     }

@@ -49,9 +49,10 @@ fn capacities(
             || engine.knobs.batch.is_paused();
         let batch = engine.classes.get(&Class::Batch);
         let reported = batch.map_or(0, |batch| batch.running.saturating_add(batch.waiting));
-        Some(match is_closed {
-            true => Capacity::Closed(reported.min(connected.in_flight().of_class(Class::Batch))),
-            false => Capacity::Open(batch_slots(engine)),
+        Some(if is_closed {
+            Capacity::Closed(reported.min(connected.in_flight().of_class(Class::Batch)))
+        } else {
+            Capacity::Open(batch_slots(engine))
         })
     });
     nodes.collect()

@@ -39,9 +39,9 @@ fn booked(slots: &[Slot], sensor: impl Fn(u64) -> Option<f64>) -> Vec<Option<f64
 
 #[track_caller]
 fn assert_joules(booked: &[Option<f64>], expected: &[f64]) {
-    let rounded =
-        Vec::from_iter(booked.iter().map(|joules| joules.map(|joules| (joules * 1e3).round() / 1e3)));
-    assert_eq!(rounded, Vec::from_iter(expected.iter().copied().map(Some)));
+    let rounded: Vec<_> =
+        booked.iter().map(|joules| joules.map(|joules| (joules * 1e3).round() / 1e3)).collect();
+    assert_eq!(rounded, expected.iter().copied().map(Some).collect::<Vec<_>>());
 }
 
 #[test]
@@ -111,7 +111,7 @@ proptest! {
     fn bookings_add_up_to_the_energy_while_any_sequence_holds_a_slot(
         drawn in prop::collection::vec((0u64..6000, 1u64..6000, 1u64..6000), 1..5),
     ) {
-        let slots = Vec::from_iter(drawn.iter().map(|&(from, length, token)| slot(from, from + length, token)));
+        let slots: Vec<_> = drawn.iter().map(|&(from, length, token)| slot(from, from + length, token)).collect();
         let is_held = |ms: &u64| slots.iter().any(|slot| (slot.from_ms..slot.to_ms).contains(ms));
         let held_s = (0..12_000).filter(is_held).count() as f64 / 1e3;
 

@@ -47,10 +47,7 @@ impl GateUp {
     /// # Errors
     /// MLX refuses the shapes.
     pub fn new(gate: Linear, up: Linear, backend: &Backend) -> Result<Self, Exception> {
-        let joined = match backend.offers(FastPath::JoinedExperts) {
-            true => gate.interleave(&up)?,
-            false => None,
-        };
+        let joined = if backend.offers(FastPath::JoinedExperts) { gate.interleave(&up)? } else { None };
         Ok(joined.map_or(Self::Apart([gate, up]), Self::Joined))
     }
 

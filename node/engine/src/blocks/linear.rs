@@ -31,10 +31,12 @@ impl Weight {
     pub fn of_quantized(quantized: Quantized, backend: &Backend) -> Result<Self, Exception> {
         let numbers = quantized.scales.size() * quantized.packing.group_size as usize;
         let is_too_slow = backend.emulation.is_some() && numbers > emulation::MAX_QUANTIZED_NUMBERS;
-        Ok(match backend.keep_quantized && !is_too_slow {
+        Ok(if backend.keep_quantized && !is_too_slow {
             // A scale of another type would make MLX compute everything after it in f32.
-            true => Weight::Quantized(quantized.with_scales_in(backend.dtype)?),
-            false => Weight::Dense(quantized.dense(backend.wide_dtype(backend.dtype))?),
+
+            Weight::Quantized(quantized.with_scales_in(backend.dtype)?)
+        } else {
+            Weight::Dense(quantized.dense(backend.wide_dtype(backend.dtype))?)
         })
     }
 
@@ -121,10 +123,7 @@ impl Weight {
             Some(packing) => Weight::Quantized(Quantized {
                 weight: concatenate(&weight, axis)?,
                 scales: concatenate(&scales, axis)?,
-                biases: match biases.is_empty() {
-                    true => None,
-                    false => Some(concatenate(&biases, axis)?),
-                },
+                biases: if biases.is_empty() { None } else { Some(concatenate(&biases, axis)?) },
                 packing,
             }),
         };
@@ -345,10 +344,7 @@ impl Joined {
     /// # Errors
     /// MLX refuses the shapes.
     pub fn gate_and_up(gate: Linear, up: Linear, backend: &Backend) -> Result<Self, Exception> {
-        match backend.is_gpu() {
-            true => Self::new(vec![gate, up], backend.dtype),
-            false => Ok(Self(vec![gate, up])),
-        }
+        if backend.is_gpu() { Self::new(vec![gate, up], backend.dtype) } else { Ok(Self(vec![gate, up])) }
     }
 
     /// The one layer that all parts have become, if they are quantised alike.

@@ -120,7 +120,7 @@ impl Canary {
             self.run = Some(run);
             return Ok(None);
         }
-        let logits = decoder.logits_after(&run.pass, &Vec::from_iter(0..TOKENS as i32))?;
+        let logits = decoder.logits_after(&run.pass, &(0..TOKENS as i32).collect::<Vec<_>>())?;
         timeline::wait([&logits])?;
         let logits = logits.as_slice::<f32>();
         Ok(Some(Reading {

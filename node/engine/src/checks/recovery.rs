@@ -56,10 +56,7 @@ pub(crate) fn suspects(tokens: u32) -> impl Iterator<Item = FastPath> {
 impl Recovery {
     /// Fast paths that the model must not use now.
     pub(crate) fn unused(&self) -> BTreeSet<FastPath> {
-        match self.is_plain {
-            true => FastPath::ALL.into(),
-            false => self.blamed.clone(),
-        }
+        if self.is_plain { FastPath::ALL.into() } else { self.blamed.clone() }
     }
 
     /// Records a failed step of some sequences. Returns those that get no retry.

@@ -47,7 +47,7 @@ pub struct DeviceError {
 
 impl DeviceError {
     fn of_mlx(backend: &Backend, message: &str) -> Self {
-        Self { backend: backend.name, reason: Vec::from_iter(message.split_whitespace()).join(" ") }
+        Self { backend: backend.name, reason: message.split_whitespace().collect::<Vec<_>>().join(" ") }
     }
 }
 
@@ -102,9 +102,8 @@ impl Case {
         let mut result = (self.measure)(backend);
         let mut slower = backend.clone();
         // The cases of variants on probation force them.
-        let takes = |path: FastPath| match FastPath::ON_PROBATION.contains(&path) {
-            true => backend.offers(path),
-            false => backend.uses(path),
+        let takes = |path: FastPath| {
+            if FastPath::ON_PROBATION.contains(&path) { backend.offers(path) } else { backend.uses(path) }
         };
         let mut suspects = self.paths.iter().copied().filter(|path| !passes(&result) && takes(*path));
         let suspect = suspects.find(|path| {
@@ -189,7 +188,7 @@ pub fn probe(backend: &Backend) -> Result<(), DeviceError> {
 /// The full form repeats some: on a GPU in f16, in which some models compute, and on a CPU with the GPU's code.
 fn plan(backend: &Backend, is_short: bool) -> Vec<(Case, Backend)> {
     let largest = if is_short { Size::Short } else { Size::Large };
-    let mut plan = Vec::from_iter(cases(backend, largest).map(|case| (case, backend.clone())));
+    let mut plan: Vec<_> = cases(backend, largest).map(|case| (case, backend.clone())).collect();
     if is_short {
         return plan;
     }
@@ -200,9 +199,10 @@ fn plan(backend: &Backend, is_short: bool) -> Vec<(Case, Backend)> {
         _ => 2,
     });
     let in_f16 = Backend { dtype: Dtype::Float16, ..backend.clone() };
-    let (variant, largest, label) = match backend.is_gpu() {
-        true => (in_f16, Size::Short, "f16"),
-        false => (metal_on_cpu(backend), Size::Medium, "GPU code"),
+    let (variant, largest, label) = if backend.is_gpu() {
+        (in_f16, Size::Short, "f16")
+    } else {
+        (metal_on_cpu(backend), Size::Medium, "GPU code")
     };
     for mut case in cases(&variant, largest) {
         case.name = format!("{} ({label})", case.name);
@@ -244,7 +244,7 @@ fn run_with(
     };
     on_progress(SelftestProgress::Began {
         result: Box::new(result.clone()),
-        planned: Vec::from_iter(plan.iter().map(|(case, _)| case.name.clone())),
+        planned: plan.iter().map(|(case, _)| case.name.clone()).collect::<Vec<_>>(),
     });
     for (case, backend) in &plan {
         let check = case.check(backend);

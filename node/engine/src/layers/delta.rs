@@ -159,9 +159,10 @@ impl GatedDelta {
         let by_head = output.reshape(&[count, heads, dim])?;
         let normed = rms_norm(by_head, Some(&self.norm), self.norm_eps)?.reshape(&[count, heads * dim])?;
         let gate = ops::slice(&all, &[0, channels], &[count, gate_end])?;
-        let gated = match config.has_sigmoid_gate {
-            true => SIGMOID_GATED.with(|graph| graph.apply([&gate, &normed], backend))?,
-            false => precise_swiglu(&gate, &normed, backend)?,
+        let gated = if config.has_sigmoid_gate {
+            SIGMOID_GATED.with(|graph| graph.apply([&gate, &normed], backend))?
+        } else {
+            precise_swiglu(&gate, &normed, backend)?
         };
         self.out.apply(&gated, backend)
     }

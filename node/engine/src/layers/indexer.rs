@@ -75,7 +75,7 @@ impl Indexer {
             self.rope.rotate(&normed, &self.rope.rotation(positions, backend)?)
         };
         let [of_queries, of_keys] = &self.norms;
-        let keys = rotated(&means, of_keys, &Vec::from_iter(block_starts))?;
+        let keys = rotated(&means, of_keys, &block_starts.collect::<Vec<_>>())?;
         for group in &pass.groups {
             let own =
                 ops::slice(&keys, &[group.first, 0, 0], &[group.first + group.rows * group.len, 1, dim])?;
@@ -94,7 +94,7 @@ impl Indexer {
         kv: &mut KvSlabs,
     ) -> Result<Option<Selection<'a>>, Exception> {
         let starts = pass.starts_of(group).into_iter();
-        let positions = Vec::from_iter(starts.flat_map(|start| start as i32..start as i32 + group.len));
+        let positions: Vec<_> = starts.flat_map(|start| start as i32..start as i32 + group.len).collect();
         if positions.iter().all(|position| *position < self.config.visible_tokens() as i32) {
             return Ok(None);
         }
@@ -178,7 +178,7 @@ impl Selection<'_> {
         let (heads, capacity) = (slab.dim(1), slab.dim(2));
         let of_query =
             |query: i32| (0..heads).map(move |head| ((row + query / len) * heads + head) * capacity);
-        let firsts = Vec::from_iter((0..rows * len).flat_map(of_query));
+        let firsts: Vec<_> = (0..rows * len).flat_map(of_query).collect();
 
         let indices = Array::from_slice(&firsts, &[rows * len, heads, 1]).add(places.expand_dims(1)?)?;
         slab.reshape(&[-1, slab.dim(3)])?.take_axis(indices, 0)

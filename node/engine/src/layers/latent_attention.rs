@@ -138,10 +138,7 @@ impl LatentAttention {
 
 /// Writes the entries of a pass into its rows.
 fn store(entries: &Array, pass: &Pass, kv: &mut KvSlabs, layer: usize) -> Result<(), Exception> {
-    let sources = match kv.is_quantized(layer) {
-        true => pack(entries)?.to_vec(),
-        false => vec![entries.clone()],
-    };
+    let sources = if kv.is_quantized(layer) { pack(entries)?.to_vec() } else { vec![entries.clone()] };
     for group in &pass.groups {
         for (slab, source) in kv.layer(group.slab, layer).iter_mut().zip(&sources) {
             group.write(slab, &tokens_of(source, group)?, false)?;
@@ -157,9 +154,10 @@ fn read(group: &Group, kv: &mut KvSlabs, layer: usize, backend: &Backend) -> Res
         [entries] => Ok(Stored::Dense(view(entries)?)),
         [numbers, scales, biases] => {
             let entries = packed([numbers, scales, biases], view)?;
-            Ok(match group.len == 1 && backend.uses(FastPath::QuantizedAttention) {
-                true => Stored::Packed(entries),
-                false => Stored::Dequantized(dequantize(&entries, backend)?),
+            Ok(if group.len == 1 && backend.uses(FastPath::QuantizedAttention) {
+                Stored::Packed(entries)
+            } else {
+                Stored::Dequantized(dequantize(&entries, backend)?)
             })
         }
         _ => Err(Exception::custom("a layer without its KV cache")),

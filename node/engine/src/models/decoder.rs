@@ -284,10 +284,7 @@ impl Decoder {
                 timeline::submit([&pass.x])?;
             }
         }
-        match until == self.layers.len() {
-            true => self.update_mtp_head(pass, kv),
-            false => Ok(()),
-        }
+        if until == self.layers.len() { self.update_mtp_head(pass, kv) } else { Ok(()) }
     }
 
     /// Builds the graph of the next layer, and leaves it to the caller to compute the pass's pieces.
@@ -418,10 +415,7 @@ impl Decoder {
     /// MLX fails.
     pub fn logits(&self, pass: &Pass) -> Result<Option<Array>, Exception> {
         let wanted = pass.wanted_tokens();
-        match wanted.is_empty() {
-            true => Ok(None),
-            false => self.logits_after(pass, &wanted).map(Some),
-        }
+        if wanted.is_empty() { Ok(None) } else { self.logits_after(pass, &wanted).map(Some) }
     }
 
     /// The normalised hidden states `[wanted, hidden]` of these tokens, by their places in the pass.

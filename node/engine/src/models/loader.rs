@@ -298,21 +298,23 @@ impl Source {
         }
 
         let own_width = self.config.gemma4.as_ref().map_or(0, |gemma| gemma.input_width);
-        let mlp_norm = match self.config.has_output_norms() {
-            true => "pre_feedforward_layernorm.weight",
-            false => "post_attention_layernorm.weight",
+        let mlp_norm = if self.config.has_output_norms() {
+            "pre_feedforward_layernorm.weight"
+        } else {
+            "post_attention_layernorm.weight"
         };
         let layer = Layer {
             input_norm: self.norm(&path("input_layernorm.weight"), hidden)?,
             mixer,
             mlp_norm: self.norm(&path(mlp_norm), hidden)?,
             mlp,
-            output_norms: match self.config.has_output_norms() {
-                true => Some([
+            output_norms: if self.config.has_output_norms() {
+                Some([
                     self.norm(&path("post_attention_layernorm.weight"), hidden)?,
                     self.norm(&path("post_feedforward_layernorm.weight"), hidden)?,
-                ]),
-                false => None,
+                ])
+            } else {
+                None
             },
             per_layer_input: match own_width {
                 0 => None,
@@ -473,17 +475,15 @@ fn open_file(path: &Path) -> Result<HashMap<String, Array>, LoadError> {
 /// Only a CPU dequantises groups of any size.
 pub(crate) fn check_group_size(name: &str, packing: Packing, backend: &Backend) -> Result<(), LoadError> {
     let has_kernels = packing.mode != Mode::Affine || matches!(packing.group_size, 32 | 64 | 128);
-    match has_kernels || !backend.keep_quantized {
-        true => Ok(()),
-        false => Err(LoadError::GroupSize { name: name.to_owned(), size: packing.group_size }),
+    if has_kernels || !backend.keep_quantized {
+        Ok(())
+    } else {
+        Err(LoadError::GroupSize { name: name.to_owned(), size: packing.group_size })
     }
 }
 
 fn check_shape(name: &str, got: &[i32], want: &[i32]) -> Result<(), LoadError> {
-    match got == want {
-        true => Ok(()),
-        false => Err(shape_error(name, got, want)),
-    }
+    if got == want { Ok(()) } else { Err(shape_error(name, got, want)) }
 }
 
 fn shape_error(name: &str, got: &[i32], want: &[i32]) -> LoadError {

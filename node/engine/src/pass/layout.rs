@@ -103,18 +103,20 @@ impl ImageLayout {
                 lag_after: lag,
             });
         }
-        match prompt.iter().filter(|token| is_image_id(**token)).count() == image_ids {
-            true => Ok(layout),
-            false => Err(LayoutError::StrayTokens),
+        if prompt.iter().filter(|token| is_image_id(**token)).count() == image_ids {
+            Ok(layout)
+        } else {
+            Err(LayoutError::StrayTokens)
         }
     }
 
     /// Indexes of the images that overlap these tokens.
     pub fn images_in(&self, tokens: Range<u32>) -> Range<usize> {
         let first = self.ended_before(tokens.start);
-        match tokens.is_empty() {
-            true => first..first,
-            false => first..self.images.partition_point(|image| image.tokens.start < tokens.end),
+        if tokens.is_empty() {
+            first..first
+        } else {
+            first..self.images.partition_point(|image| image.tokens.start < tokens.end)
         }
     }
 

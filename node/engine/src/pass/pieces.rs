@@ -86,10 +86,7 @@ impl Pass {
             let len = queries.min(span.padded_len - offset);
             let part = Span { start: span.start + offset, len, padded_len: len, ..span };
             let part = group(&[part], whole.feed, whole.first + offset as i32, self.window, backend)?;
-            match self.parts_share_keys && !has_window {
-                true => part.with_keys_of(whole, backend),
-                false => Ok(part),
-            }
+            if self.parts_share_keys && !has_window { part.with_keys_of(whole, backend) } else { Ok(part) }
         };
         (0..span.padded_len).step_by(queries as usize).map(part).collect()
     }

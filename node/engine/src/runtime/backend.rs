@@ -258,10 +258,7 @@ impl Backend {
 
     /// The type in which `x`, of so many tokens, is multiplied with quantised weights.
     pub(crate) fn product_dtype(&self, x: &Array, tokens: usize) -> Dtype {
-        match self.uses(FastPath::F16Products) && tokens >= MIN_F16_TOKENS {
-            true => Dtype::Float16,
-            false => x.dtype(),
-        }
+        if self.uses(FastPath::F16Products) && tokens >= MIN_F16_TOKENS { Dtype::Float16 } else { x.dtype() }
     }
 
     /// An input of a product or of attention as it is. The emulation makes it f32, since a CPU would sum in 16 bits.

@@ -117,10 +117,8 @@ macro_rules! launch {
 impl Kernel {
     /// A kernel for Metal or for CUDA; `None` if MLX has no such back end.
     pub(crate) fn new(source: Source, is_metal: bool) -> Option<Self> {
-        let (macros, attributes) = match is_metal {
-            true => (METAL_HEADER, METAL_ATTRIBUTES),
-            false => (CUDA_HEADER, ""),
-        };
+        let (macros, attributes) =
+            if is_metal { (METAL_HEADER, METAL_ATTRIBUTES) } else { (CUDA_HEADER, "") };
         let header = CString::new([macros, source.header].concat()).ok()?;
         let body = CString::new([attributes, source.body].concat()).ok()?;
         let copies = !source.is_strided;

@@ -42,9 +42,10 @@ impl BudgetRule {
         let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
         let taken =
             format!("its weights take {:.1} GiB and other models {:.1} GiB", gib(weights), gib(loaded));
-        let raise = match gpu.is_some_and(|gpu| gpu.is_metal) {
-            true => ", or raise the GPU's limit with `sysctl iogpu.wired_limit_mb`",
-            false => "",
+        let raise = if gpu.is_some_and(|gpu| gpu.is_metal) {
+            ", or raise the GPU's limit with `sysctl iogpu.wired_limit_mb`"
+        } else {
+            ""
         };
         match (self, gpu) {
             (Self::Automatic { memory }, _) if !has_row => Err(format!(
@@ -86,10 +87,7 @@ impl GpuMemory {
     }
 
     fn limit(self) -> GpuLimit {
-        match self.is_metal {
-            true => GpuLimit::Unified(self.bytes),
-            false => GpuLimit::Dedicated(self.bytes),
-        }
+        if self.is_metal { GpuLimit::Unified(self.bytes) } else { GpuLimit::Dedicated(self.bytes) }
     }
 
     /// Bytes to wire when weights of this size are loaded. No more than these: with room for more, concurrent work

@@ -284,5 +284,5 @@ fn attention_is_forced_only_for_prompts_of_decoders_in_16_bits() {
 fn a_setting_forces_no_variant_on_a_model_that_is_not_tuned() {
     let backend = Backend::metal_on(Some(1)).forcing(FastPath::VARIANTS).untuned();
     let used = FastPath::VARIANTS.into_iter().filter(|variant| backend.uses(*variant));
-    assert_eq!(Vec::from_iter(used), [FastPath::DeltaKernel]);
+    assert_eq!(used.collect::<Vec<_>>(), [FastPath::DeltaKernel]);
 }

@@ -11,19 +11,20 @@ pub(crate) fn worst_row(got: &Array, expected: &Array) -> Result<f32, Exception>
     let norms = squared_norms(expected)?;
     // A row of almost nothing is measured against the others.
     let floor = 1e-6 * norms.iter().sum::<f32>() / norms.len() as f32 + f32::MIN_POSITIVE;
-    let relative = errors.iter().zip(&norms).map(|(error, norm)| match error.is_nan() {
-        true => f32::INFINITY,
-        false => (error / (norm + floor)).sqrt(),
-    });
+    let relative = errors
+        .iter()
+        .zip(&norms)
+        .map(|(error, norm)| if error.is_nan() { f32::INFINITY } else { (error / (norm + floor)).sqrt() });
     Ok(relative.fold(0.0, f32::max))
 }
 
 /// Fails if the `error` of `what` exceeds the tolerance.
 pub(crate) fn require_within(error: f32, tolerance: f32, what: impl Display) -> Result<(), Exception> {
     if error > tolerance {
-        return Err(Exception::custom(match error.is_finite() {
-            true => format!("{what} has a relative error of {error:.2}"),
-            false => format!("{what} is not finite"),
+        return Err(Exception::custom(if error.is_finite() {
+            format!("{what} has a relative error of {error:.2}")
+        } else {
+            format!("{what} is not finite")
         }));
     }
     Ok(())

@@ -89,7 +89,7 @@ pub(crate) fn sample_among(
     let mut tokens = Vec::with_capacity(rows_by_method.len());
     for (method, rows) in &rows_by_method {
         let logits = &logits.take_axis(indices(rows), 0)?;
-        let draws = &Vec::from_iter(rows.iter().map(|row| draws[*row as usize]));
+        let draws = &rows.iter().map(|row| draws[*row as usize]).collect::<Vec<_>>();
         tokens.push(Rows { logits, ids, draws, backend }.sample(*method)?);
     }
 
@@ -152,7 +152,7 @@ impl Rows<'_> {
 
     /// Logits over the temperature, plus the noise of their tokens. The largest score is the draw.
     fn scores(&self, logits: &Array, tokens: &Array) -> Result<Array, Exception> {
-        let keys = Vec::from_iter(self.draws.iter().map(|draw| draw.key));
+        let keys: Vec<_> = self.draws.iter().map(|draw| draw.key).collect();
         let noise = noise::gumbel(&keys, tokens, self.backend)?;
         logits.divide(self.by_row(|draw| draw.temperature))?.add(noise)
     }

@@ -43,9 +43,10 @@ fn filter(logits: &[f32], sampling: &Sampling, first: u32) -> Vec<u32> {
     let max = f64::from(logits[first as usize]);
     let weight = |token: &u32| (f64::from(logits[*token as usize]) - max).exp();
     let top_k = sampling.top_k as usize;
-    let mut tokens = match (1..logits.len()).contains(&top_k) {
-        true => likeliest_tokens(logits, top_k),
-        false => (0..logits.len() as u32).collect(),
+    let mut tokens = if (1..logits.len()).contains(&top_k) {
+        likeliest_tokens(logits, top_k)
+    } else {
+        (0..logits.len() as u32).collect()
     };
     if sampling.min_p > 0.0 {
         tokens.retain(|token| weight(token) >= f64::from(sampling.min_p));

@@ -72,7 +72,7 @@ mod tests {
 
         // The graph is traced with the first shape.
         for (rows, tokens) in [(1, 20), (3, 20), (2, 50_000), (1, 1)] {
-            let keys = Vec::from_iter((0..rows).map(|position| noise_key(7, position)));
+            let keys: Vec<_> = (0..rows).map(|position| noise_key(7, position)).collect();
             let tokens = Array::from_iter((0..tokens as u32).map(|nth| 5 * nth), &[tokens]);
             let [got, want] = [&compiling, &plain].map(|backend| gumbel(&keys, &tokens, backend).unwrap());
 

@@ -62,9 +62,10 @@ impl TowerCost {
             Dtype::Float32 => 4,
             _ => 2,
         };
-        let quantized_bytes = match backend.keep_quantized && backend.emulation.is_none() {
-            true => inventory.quantized_bytes,
-            false => inventory.quantized_numbers * number,
+        let quantized_bytes = if backend.keep_quantized && backend.emulation.is_none() {
+            inventory.quantized_bytes
+        } else {
+            inventory.quantized_numbers * number
         };
         // A slice has at most the work of one layer and both ends.
         let (layer, patches) = (tower.layers.first(), u64::from(tower.patching.cell_patches()));

@@ -135,9 +135,10 @@ fn project(tower: &Tower, projector: &[Operation], block: &Block) -> Result<Arra
     let rows = apply(projector, &block.x, &block.patches, &tower.backend)?.as_dtype(tower.feature_dtype)?;
     let is_finite = rows.is_finite()?.all(None)?;
     eval([&rows, &is_finite])?;
-    match is_finite.item_exact::<bool>() {
-        true => Ok(rows),
-        false => Err(Exception::custom("the features of an image are not finite")),
+    if is_finite.item_exact::<bool>() {
+        Ok(rows)
+    } else {
+        Err(Exception::custom("the features of an image are not finite"))
     }
 }
 

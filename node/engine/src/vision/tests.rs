@@ -36,10 +36,7 @@ fn all_fixtures() -> Vec<PathBuf> {
 /// The back end itself on a GPU, else Metal's paths on the CPU.
 fn gpu_code(dtype: Dtype) -> Backend {
     let detected = Backend::detect();
-    let backend = match detected.is_gpu() {
-        true => detected,
-        false => Backend::emulated(Emulation::default()),
-    };
+    let backend = if detected.is_gpu() { detected } else { Backend::emulated(Emulation::default()) };
     Backend { dtype, ..backend }
 }
 
@@ -88,9 +85,10 @@ fn assert_close(got: &Features, want: &Features, case: &str) {
         for (token, (got, want)) in got.chunks(width).zip(want.chunks(width)).enumerate() {
             let errors: Vec<f32> = got.iter().zip(want).map(|(a, b)| (a - b).abs()).collect();
             let length = |row: &[f32]| row.iter().map(|x| x * x).sum::<f32>().sqrt();
-            let is_close = match is_f32 {
-                true => errors.iter().all(|error| *error < F32_TOLERANCE),
-                false => length(&errors) < BF16_TOLERANCE * length(want),
+            let is_close = if is_f32 {
+                errors.iter().all(|error| *error < F32_TOLERANCE)
+            } else {
+                length(&errors) < BF16_TOLERANCE * length(want)
             };
             assert!(is_close, "{case}, token {token}: {errors:?}");
         }

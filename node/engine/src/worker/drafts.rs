@@ -127,7 +127,7 @@ fn draft_sampler(
     backend: &Backend,
 ) -> impl FnMut(&Array, &[Array]) -> Result<Array, Exception> {
     let sampling = &sequence.request.sampling;
-    let ids = kept.map(|kept| Vec::from_iter(kept.tokens()));
+    let ids = kept.map(|kept| kept.tokens().collect::<Vec<_>>());
     let ids = ids.map(|ids| Array::from_slice(&ids, &[ids.len() as i32]));
 
     move |logits, drafts| {

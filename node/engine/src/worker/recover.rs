@@ -76,10 +76,7 @@ impl Worker {
             self.scheduler.end(id);
             self.sequences.fail(id, failure.clone(), &self.events)?;
         }
-        match is_damaged {
-            true => self.reject(model, DAMAGED_FILES),
-            false => Ok(()),
-        }
+        if is_damaged { self.reject(model, DAMAGED_FILES) } else { Ok(()) }
     }
 
     /// Ends the sequences of a step that could not read an n-gram table. Plain operations would not mend a disk.

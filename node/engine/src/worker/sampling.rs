@@ -52,9 +52,10 @@ impl Drawn {
         }
 
         let is_complete = positions.len() == first as usize;
-        let logits = match is_complete {
-            true => logits.clone(),
-            false => logits.take_axis(Array::from_slice(&positions, &[positions.len() as i32]), 0)?,
+        let logits = if is_complete {
+            logits.clone()
+        } else {
+            logits.take_axis(Array::from_slice(&positions, &[positions.len() as i32]), 0)?
         };
         let tokens = device::sample(&logits, &all_draws, model_backend)?;
         Ok(Some(Self { tokens, positions, is_complete }))

@@ -130,10 +130,8 @@ impl Vision {
         let cost = TowerCost::of(&source.folder, backend).within(slice);
         let state = cost.state_bytes(size);
         let is_resident = scheduler.can_reserve(cost.weight_bytes + state);
-        let (tower_bytes, reserve) = match is_resident {
-            true => (cost.weight_bytes, state),
-            false => (0, cost.streamed_weight_bytes + state),
-        };
+        let (tower_bytes, reserve) =
+            if is_resident { (cost.weight_bytes, state) } else { (0, cost.streamed_weight_bytes + state) };
         let least = tower_bytes + reserve;
         if !scheduler.can_reserve(least) {
             let queued = scheduler.wait_for_reserve(owner.id, least);

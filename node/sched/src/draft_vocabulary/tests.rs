@@ -53,7 +53,7 @@ fn a_language_of_the_tail_drafts_from_all_tokens_while_it_lasts() {
     let (common, tail) = (scattered(0, 256), scattered(150_000, 8));
     assert!(is_lean(&common, &tail[..7]) && !is_lean(&common, &tail));
     assert!(!is_lean(&tail, &common[..248]) && is_lean(&tail, &common[..249]));
-    assert!(is_lean(&common, &Vec::from_iter(SPECIAL_TOKENS)));
+    assert!(is_lean(&common, &SPECIAL_TOKENS.collect::<Vec<_>>()));
 }
 
 proptest! {

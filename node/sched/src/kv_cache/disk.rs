@@ -95,10 +95,8 @@ impl SavePlan {
     /// Whether `prompt` is a later turn of the saved conversation. If `prompt` adds a user message, it only has to
     /// match up to `question_end`, since chat templates may rewrite the tool calls that follow that position.
     pub(crate) fn is_continued_by(&self, prompt: Prompt<'_>) -> bool {
-        let shared = match prompt.message_ends().0 > self.question_end {
-            true => self.question_end,
-            false => self.prompt_end,
-        };
+        let shared =
+            if prompt.message_ends().0 > self.question_end { self.question_end } else { self.prompt_end };
         (prompt.model, prompt.salt) == (&self.model, self.salt)
             && prompt.tokens.starts_with(&self.tokens[..shared as usize])
     }
@@ -222,9 +220,10 @@ impl KvCache {
         let len = tokens.len() as u32;
         let has_tokens = |row: &&Row| row.is_in_scope(model, salt) && row.tokens.starts_with(tokens);
         self.rows.values().filter(has_tokens).find_map(|row| {
-            let checkpoint = match !is_tail || row.can_truncate(len) {
-                true => None,
-                false => Some(row.checkpoints.iter().find(|saved| saved.position == len)?.id),
+            let checkpoint = if !is_tail || row.can_truncate(len) {
+                None
+            } else {
+                Some(row.checkpoints.iter().find(|saved| saved.position == len)?.id)
             };
             let slot = row.slot;
             Some(KvSource { slot, checkpoint })

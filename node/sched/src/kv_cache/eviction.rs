@@ -133,10 +133,7 @@ impl KvCache {
             return self.drop_checkpoint(id, index);
         }
         // Every truncation copies the row. So cut at least a quarter off an expired row, to need fewer truncations.
-        let least = match row.expiry() <= now {
-            true => row.slot.capacity / 4,
-            false => LONG_CAPACITY_STEP / 2,
-        };
+        let least = if row.expiry() <= now { row.slot.capacity / 4 } else { LONG_CAPACITY_STEP / 2 };
         let fitting = row.cost.longest(row.size().bytes.saturating_sub(deficit));
         let capacity = fitting.min((row.slot.capacity - least) / CAPACITY_STEP * CAPACITY_STEP);
         let len = row.reusable(capacity.min(row.len()));

@@ -162,7 +162,7 @@ impl KvCache {
         };
         let head = &prompt.tokens[..prompt.tokens.len().saturating_sub(1).min(HISTORY_TOKENS)];
         let recent = model.history.iter().filter(|(salt, _)| *salt == prompt.salt);
-        let mut shared = Vec::from_iter(recent.map(|(_, tokens)| common_prefix(tokens, head)));
+        let mut shared: Vec<_> = recent.map(|(_, tokens)| common_prefix(tokens, head)).collect();
         shared.extend(hits.iter().map(|hit| hit.common).chain(waiting.iter().copied()));
 
         if model.history.len() == HISTORY_PROMPTS {

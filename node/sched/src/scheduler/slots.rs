@@ -74,9 +74,12 @@ pub(super) fn left_in_class(scheduler: &Scheduler, slot_class: SlotClass) -> u32
 /// preempted. Slots reserved for other requests do not count.
 pub(super) fn free_slots(scheduler: &Scheduler, slot_class: SlotClass, preempted: u32) -> u32 {
     let paced = scheduler.paced_knobs();
-    let reserved = |class: Class| match class == slot_class.class() {
-        true => 0,
-        false => paced.class(class).reserved_slots.saturating_sub(running(scheduler, class)),
+    let reserved = |class: Class| {
+        if class == slot_class.class() {
+            0
+        } else {
+            paced.class(class).reserved_slots.saturating_sub(running(scheduler, class))
+        }
     };
     let for_interactive = reserved(Class::Interactive).max(reserved_for_editors(scheduler, slot_class));
 
@@ -103,7 +106,7 @@ pub(super) fn are_guaranteed_slots_taken(scheduler: &Scheduler) -> bool {
 /// requests, then the rest. A long prompt that waits for KV memory ranks equal to editor requests, so that they cannot
 /// starve it.
 pub(super) fn queue(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
-    let mut queue = Vec::from_iter(scheduler.waiting[class].iter().map(|(_, id)| *id));
+    let mut queue: Vec<_> = scheduler.waiting[class].iter().map(|(_, id)| *id).collect();
     if class == Class::Interactive {
         queue.sort_by_cached_key(|id| {
             let sequence = &scheduler.sequences[id];

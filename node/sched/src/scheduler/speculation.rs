@@ -217,9 +217,10 @@ impl Scheduler {
 
     fn fixed_plan(&self, step: &Step, depth: u32, has_drafter: bool) -> Option<Plan> {
         let mut lookups = step.rows.iter().filter_map(|row| self.lookup(row));
-        let source = match has_drafter && !lookups.any(Lookup::has_long_match) {
-            true => Source::Drafter,
-            false => Source::Lookup,
+        let source = if has_drafter && !lookups.any(Lookup::has_long_match) {
+            Source::Drafter
+        } else {
+            Source::Lookup
         };
         (depth > 0).then(|| Plan { source, depth: depth.min(self.max_depth(step, source)), gain: 1.0 })
     }

@@ -88,13 +88,14 @@ impl StallWatch {
         let active = variants.iter().copied().find(is_active);
         let mut suspects = self.suspended.iter().copied();
         let Some(suspect) = suspects.rfind(|suspect| variants.contains(&suspect.variant)) else {
-            match slowness > (CONTRAST * self.baseline).max(1.0) {
-                true => self.suspended.extend(active.map(|variant| Suspension {
+            if slowness > (CONTRAST * self.baseline).max(1.0) {
+                self.suspended.extend(active.map(|variant| Suspension {
                     variant,
                     stall: slowness,
                     is_excused: is_short_of_memory,
-                })),
-                false => self.note_normal(variants, slowness, now),
+                }))
+            } else {
+                self.note_normal(variants, slowness, now)
             }
             return None;
         };
@@ -125,10 +126,8 @@ impl StallWatch {
         self.baseline = self.baseline.min(slowness);
         for variant in variants {
             if let Some(debt) = self.debts.get_mut(variant) {
-                debt.steps = match now >= debt.last_strike + FORGIVING_TIME {
-                    true => 0,
-                    false => debt.steps.saturating_sub(1),
-                };
+                debt.steps =
+                    if now >= debt.last_strike + FORGIVING_TIME { 0 } else { debt.steps.saturating_sub(1) };
             }
         }
     }
@@ -203,7 +202,7 @@ mod tests {
     fn a_shortage_of_memory_suspends_a_variant_without_blaming_it() {
         let mut watch = StallWatch::default();
         assert_eq!(run(&mut watch, true, stalling(ATTENTION)), None);
-        assert_eq!(Vec::from_iter(watch.suspended()), [ATTENTION]);
+        assert_eq!(watch.suspended().collect::<Vec<_>>(), [ATTENTION]);
         assert_eq!(run(&mut watch, false, |_, _| NORMAL), None);
         assert_eq!((watch.suspended().count(), watch.debts.len()), (0, 0));
         assert_eq!(run(&mut watch, false, stalling(ATTENTION)), Some((ATTENTION, 5)));

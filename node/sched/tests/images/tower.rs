@@ -133,9 +133,10 @@ impl Tower {
             return self.begin(image, &needs.held(image.class), scheduler);
         }
         if kept_out.is_some() || !scheduler.can_reserve(self.bytes()) {
-            match self.is_resident {
-                true => self.is_resident = false,
-                false => self.features = needs.held(limit),
+            if self.is_resident {
+                self.is_resident = false;
+            } else {
+                self.features = needs.held(limit);
             }
         }
         None
@@ -150,10 +151,8 @@ impl Tower {
         let id = image.key.0;
         let scratch = self.prompts[&id].scratch;
         let is_resident = scheduler.can_reserve(self.weights + scratch);
-        let (weights, reserve) = match is_resident {
-            true => (self.weights, scratch),
-            false => (0, self.streamed_bytes(id)),
-        };
+        let (weights, reserve) =
+            if is_resident { (self.weights, scratch) } else { (0, self.streamed_bytes(id)) };
         let least = weights + reserve;
         if !scheduler.can_reserve(least) {
             return scheduler.wait_for_reserve(id, least).is_err().then_some(id);

@@ -18,7 +18,7 @@ fn submit_lines(world: &mut World, count: u32, fixed: u32, max_new: u32) {
         let name = 100_000 + (world.cached.len() + world.running.len()) as u32;
         let first = if name % 4 < 2 { 9 } else { name };
         let own = [first; 2].into_iter().chain((2..OWN_TOKENS).map(|_| name));
-        let tokens = Vec::from_iter((50_000..50_000 + fixed).chain(own));
+        let tokens: Vec<_> = (50_000..50_000 + fixed).chain(own).collect();
         world.submit(Class::Batch, &tokens, &[], max_new).unwrap();
     }
 }
@@ -75,7 +75,7 @@ fn lines_that_come_one_by_one_find_their_fixed_text_from_the_third_on() {
         finish_all(&mut world);
     }
 
-    let cached = Vec::from_iter(world.cached.values().map(|tokens| *tokens >= 100));
+    let cached: Vec<_> = world.cached.values().map(|tokens| *tokens >= 100).collect();
     assert!(cached[3..].iter().all(|is_cached| *is_cached), "{:?}", world.cached);
 }
 
@@ -99,7 +99,7 @@ fn no_step_updates_only_some_states_of_a_slab() {
     while !world.running.is_empty() {
         let slab_of = |world: &World, id| Some(world.scheduler.kv_slot(id)?.slab);
         world.scheduler.admit(world.now);
-        let slabs = BTreeMap::from_iter(world.running.keys().map(|id| (*id, slab_of(&world, *id))));
+        let slabs: BTreeMap<_, _> = world.running.keys().map(|id| (*id, slab_of(&world, *id))).collect();
 
         for step in run_steps(&mut world, 1) {
             let is_written = |slab: SlabId| step.rows.iter().any(|row| row.kv_slot.slab == slab);

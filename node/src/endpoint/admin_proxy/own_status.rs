@@ -33,16 +33,15 @@ pub(crate) struct OwnStatus {
 impl OwnStatus {
     /// This node with its models. The cluster's other models are listed as unavailable.
     pub(super) fn read(&self, is_duplicate: bool) -> Status {
-        let (cause, advice) = match is_duplicate {
-            true => (DUPLICATE, DUPLICATE_REMEDY),
-            false => {
-                ("the cluster is unreachable", "it answers again when this machine reaches a coordinator")
-            }
+        let (cause, advice) = if is_duplicate {
+            (DUPLICATE, DUPLICATE_REMEDY)
+        } else {
+            ("the cluster is unreachable", "it answers again when this machine reaches a coordinator")
         };
 
         let stored = self.store.models().borrow().clone();
         let elsewhere = self.instructions.borrow().models_elsewhere(&stored);
-        let loaded = Vec::from_iter(self.supervisor.view().borrow().loaded.iter().cloned());
+        let loaded: Vec<_> = self.supervisor.view().borrow().loaded.iter().cloned().collect();
         let node = self.node();
         let model = |record: &ModelRecord| ModelStatus {
             record: record.clone(),

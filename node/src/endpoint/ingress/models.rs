@@ -80,9 +80,10 @@ impl Ingress {
     }
 
     pub(crate) fn unreachable_failure(&self, model: String) -> Failure {
-        match self.coordinators.is_duplicate() {
-            true => Failure::DuplicateNode { model, detail: duplicate_message() },
-            false => Failure::Unreachable { model },
+        if self.coordinators.is_duplicate() {
+            Failure::DuplicateNode { model, detail: duplicate_message() }
+        } else {
+            Failure::Unreachable { model }
         }
     }
 

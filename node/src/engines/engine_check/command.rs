@@ -72,7 +72,7 @@ impl EngineFault {
             (_, last) => {
                 let ending = status.signal().map(|signal| format!("signal {signal}"));
                 let parts = [ending.or_else(|| Some(status.to_string())), last];
-                Self::Crashed(Vec::from_iter(parts.into_iter().flatten()).join(", "))
+                Self::Crashed(parts.into_iter().flatten().collect::<Vec<_>>().join(", "))
             }
         }
     }
@@ -80,9 +80,10 @@ impl EngineFault {
 
 /// The loader names the missing library only in its message.
 fn library_remedy(detail: &str) -> &'static str {
-    match detail.contains("openblas") {
-        true => "install OpenBLAS, on Debian with `sudo apt-get install libopenblas0`",
-        false => "install Pomona again with its install.sh, or in a checkout run `cargo xtask build`",
+    if detail.contains("openblas") {
+        "install OpenBLAS, on Debian with `sudo apt-get install libopenblas0`"
+    } else {
+        "install Pomona again with its install.sh, or in a checkout run `cargo xtask build`"
     }
 }
 

@@ -144,7 +144,7 @@ impl Keeper {
         let mut models = store.models();
         loop {
             let folder = self.node_folder.join(BLOCKS);
-            let allowed = Vec::from_iter(scopes.borrow_and_update().iter().copied());
+            let allowed: Vec<_> = scopes.borrow_and_update().iter().copied().collect();
             let stored = models.borrow_and_update().clone();
             let cutoff_s = settled_s().saturating_sub(self.bounds.max_age_s());
             let store_folder = store.folder().to_owned();

@@ -45,7 +45,7 @@ impl StandIn {
 
 fn read_head(socket: &TcpStream) -> String {
     let lines = BufReader::new(socket).lines().map_while(Result::ok);
-    Vec::from_iter(lines.take_while(|line| !line.is_empty())).join("\n")
+    lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n")
 }
 
 fn agent(variables: &[(&str, &str)]) -> Agent {

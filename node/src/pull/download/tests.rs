@@ -22,7 +22,7 @@ enum SecondAnswer {
 #[test]
 fn a_crawling_connection_is_replaced_or_else_kept() {
     use SecondAnswer::{Range, Status, WholeFile, WrongRange};
-    let content = Vec::from_iter((0..FILE_SIZE).map(|at| (at % 251) as u8));
+    let content: Vec<_> = (0..FILE_SIZE).map(|at| (at % 251) as u8).collect();
     let folder = tempfile::tempdir().unwrap();
 
     for second in [Range, WrongRange, WholeFile, Status(416), Status(503)] {

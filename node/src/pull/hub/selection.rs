@@ -58,9 +58,10 @@ fn refusal(all: &[&str], paths: &[&str], source: &HubSource, missing: &str) -> S
         return format!("{problem}: pull `{}` for the model at its top", source.repository);
     }
     models.truncate(MAX_LISTED);
-    match models.is_empty() {
-        true => format!("{problem}: take the model in MLX's format, or as GGUF"),
-        false => format!("{problem}: pull one of these folders by its URL: {}", models.join(", ")),
+    if models.is_empty() {
+        format!("{problem}: take the model in MLX's format, or as GGUF")
+    } else {
+        format!("{problem}: pull one of these folders by its URL: {}", models.join(", "))
     }
 }
 

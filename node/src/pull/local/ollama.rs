@@ -31,13 +31,14 @@ pub(super) fn locate(name: &str, stores: &[PathBuf]) -> Result<PathBuf, PullErro
     };
     let manifests = variants(store, read(&path)?);
     let Some(manifest) = manifests.iter().find(|manifest| layer(manifest, "model").is_some()) else {
-        let problem = match manifests.iter().any(|manifest| layer(manifest, "tensor").is_some()) {
-            true => format!(
+        let problem = if manifests.iter().any(|manifest| layer(manifest, "tensor").is_some()) {
+            format!(
                 "Ollama keeps it in its own MLX format, which Pomona does not read: `pomona model search {}` finds \
                  it on the hub",
                 model.rsplit('/').next().unwrap_or(model)
-            ),
-            false => "its manifest lists no weights".to_owned(),
+            )
+        } else {
+            "its manifest lists no weights".to_owned()
         };
         return Err(no_model(Path::new(name), problem));
     };
@@ -70,9 +71,8 @@ fn variants(store: &Path, manifest: Value) -> Vec<Value> {
     let Some(listed) = manifest["manifests"].as_array() else {
         return vec![manifest];
     };
-    let resolved = listed.iter().filter_map(|child| match child["layers"].is_array() {
-        true => Some(child.clone()),
-        false => read(&blob(store, child)?).ok(),
+    let resolved = listed.iter().filter_map(|child| {
+        if child["layers"].is_array() { Some(child.clone()) } else { read(&blob(store, child)?).ok() }
     });
     let lacks_weights = |child: &Value| {
         let weights = layer(child, "model").and_then(|layer| blob(store, layer));

@@ -73,9 +73,10 @@ impl Sequences {
                 failed.push((*sequence, "it is not placed on this node"));
             } else if active.is_parked_longer_than(limits::QUEUE.wait) {
                 // The watchdog bounds a load, a deadline the drain before it, and the client's timeout a turn's wait.
-                match models.is_changing(&model) {
-                    true => active.park(),
-                    false => failed.push((*sequence, "the engine did not restart in time")),
+                if models.is_changing(&model) {
+                    active.park()
+                } else {
+                    failed.push((*sequence, "the engine did not restart in time"))
                 }
             }
         }

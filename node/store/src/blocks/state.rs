@@ -113,10 +113,7 @@ impl State {
         policy::admit(&self.settings, self.disk(now_ms), bytes as u64)?;
         // An empty queue takes a block of any size, or large checkpoints would never be stored.
         let fits = self.writing.is_empty() || self.writing_bytes + bytes <= KV_WRITE_QUEUE_BYTES;
-        match fits && self.changes.len() < KV_QUEUE_JOBS {
-            true => Ok(()),
-            false => Err(Refusal::QueueFull),
-        }
+        if fits && self.changes.len() < KV_QUEUE_JOBS { Ok(()) } else { Err(Refusal::QueueFull) }
     }
 
     pub(super) fn room(&mut self, bytes: usize, now_ms: u64) -> Room {

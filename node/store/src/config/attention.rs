@@ -76,11 +76,10 @@ impl RopeConfig {
         parameters: Option<&Value>,
         config: &DecoderConfig,
     ) -> Result<Self, ConfigError> {
-        match config.rotary_dim == config.head_dim {
-            true => Self::parse(parameters, config.rope_theta, 1.0, config.head_dim),
-            false => {
-                Err(ConfigError::Unsupported("partial_rotary_factor is not supported in this family".into()))
-            }
+        if config.rotary_dim == config.head_dim {
+            Self::parse(parameters, config.rope_theta, 1.0, config.head_dim)
+        } else {
+            Err(ConfigError::Unsupported("partial_rotary_factor is not supported in this family".into()))
         }
     }
 }
@@ -119,20 +118,22 @@ impl DecoderConfig {
 }
 
 pub(super) fn positive(name: &str, value: f32) -> Result<f32, String> {
-    match value.is_finite() && value > 0.0 {
-        true => Ok(value),
-        false => Err(format!("{name} is {value}, expected a positive number")),
+    if value.is_finite() && value > 0.0 {
+        Ok(value)
+    } else {
+        Err(format!("{name} is {value}, expected a positive number"))
     }
 }
 
 /// Checks that the list under the key `name` has one entry for each layer.
 pub(super) fn check_length<T>(name: &str, list: &[T], config: &DecoderConfig) -> Result<(), String> {
     let layers = config.num_hidden_layers;
-    match list.len() == layers as usize {
-        true => Ok(()),
-        false => Err(format!(
+    if list.len() == layers as usize {
+        Ok(())
+    } else {
+        Err(format!(
             "{name} names {} layers of {layers}: it needs one entry for each of num_hidden_layers",
             list.len()
-        )),
+        ))
     }
 }

@@ -103,9 +103,10 @@ impl Fields<'_> {
     fn expert_groups(&self) -> Result<u32, String> {
         let count = self.expert_count()?;
         let groups = number("n_group", self.raw.n_group.or(Some(1)), count)?;
-        match count.is_multiple_of(groups) {
-            true => Ok(groups),
-            false => Err("num_experts is not a multiple of n_group".into()),
+        if count.is_multiple_of(groups) {
+            Ok(groups)
+        } else {
+            Err("num_experts is not a multiple of n_group".into())
         }
     }
 }

@@ -19,10 +19,7 @@ pub(super) fn config(json: &[u8]) -> Result<DecoderConfig, ConfigError> {
     let activation = raw.hidden_activation.as_deref().or(raw.hidden_act.as_deref());
     if let Some(other) = activation.filter(|named| !family.activations.contains(named)) {
         // Nemotron's key is copied to the usual one.
-        let key = match text["mlp_hidden_act"] == other {
-            true => "mlp_hidden_act",
-            false => "hidden_act",
-        };
+        let key = if text["mlp_hidden_act"] == other { "mlp_hidden_act" } else { "hidden_act" };
         return Err(ConfigError::Unsupported(format!("{key} `{other}` is not supported")));
     }
     (family.resolve)(&Fields { json: &text, raw: &raw, tensor_names: family.tensor_names() })

@@ -34,10 +34,7 @@ pub(super) fn apply(
         let heads = number("head_dim", common.0).zip(number("num_key_value_heads", common.1));
         let layer = layer.parse::<u32>().ok().filter(|layer| *layer < config.num_hidden_layers);
         let (layer, heads) = layer.zip(heads).ok_or_else(unsupported)?;
-        let expected = match config.has_window(layer) {
-            true => common,
-            false => *global.get_or_insert(heads),
-        };
+        let expected = if config.has_window(layer) { common } else { *global.get_or_insert(heads) };
         if heads != expected {
             return Err(unsupported());
         }

@@ -106,9 +106,10 @@ fn check_modules(modules: &[&str]) -> Result<(), String> {
         return Err(format!("module `{other}` of modules.json is not supported: {SUPPORTED_MODELS_HINT}"));
     }
     let is_misplaced = |pair: &[&str]| pair[1] == "Dense" && !matches!(pair[0], "Pooling" | "Dense");
-    match modules.windows(2).any(is_misplaced) {
-        true => Err("module `Dense` of modules.json is supported only right after the pooling".into()),
-        false => Ok(()),
+    if modules.windows(2).any(is_misplaced) {
+        Err("module `Dense` of modules.json is supported only right after the pooling".into())
+    } else {
+        Ok(())
     }
 }
 

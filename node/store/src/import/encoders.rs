@@ -83,17 +83,11 @@ fn converted(gguf: &Gguf) -> Result<Converted<'_>, String> {
     let metadata = Metadata { gguf, architecture };
     let pooling = pooling(&metadata)?;
     let is_gemma = architecture.starts_with("gemma");
-    let (mut config, tensors) = match is_gemma {
-        true => embedding_gemma(&metadata)?,
-        false => bert(&metadata)?,
-    };
+    let (mut config, tensors) = if is_gemma { embedding_gemma(&metadata)? } else { bert(&metadata)? };
     config[SECTION]["pooling"] = json!(pooling);
     // As llama.cpp's server and Ollama do for every model.
     config[SECTION]["normalize"] = true.into();
-    let tokenizer = match is_gemma {
-        true => tokenizers::of_gemma(gguf)?,
-        false => tokenizers::of_bert(gguf)?,
-    };
+    let tokenizer = if is_gemma { tokenizers::of_gemma(gguf)? } else { tokenizers::of_bert(gguf)? };
     Ok(Converted { config, tokenizer, tensors })
 }
 
@@ -216,10 +210,7 @@ fn embedding_gemma<'a>(metadata: &Metadata<'a>) -> Result<Model<'a>, String> {
         };
         let stored = stored.ok_or_else(|| names::unexpected(name))?;
         // GGUF has 1 + weight; the engine adds the 1 itself.
-        let values = match stored.ends_with("norm.weight") {
-            true => Values::LessOne,
-            false => Values::Kept,
-        };
+        let values = if stored.ends_with("norm.weight") { Values::LessOne } else { Values::Kept };
         tensors.push(Mapping::new(stored, tensor).with_values(values));
     }
     Ok((config, tensors))

@@ -75,14 +75,11 @@ fn config(metadata: &Metadata<'_>, layout: &Layout, keys_are_values: bool) -> Re
     let layers = layout.has_window.len();
     let shared = metadata.optional("attention.shared_kv_layers").unwrap_or(0.0) as usize;
     let (width, is_doubled) = mlp_width(metadata, layers, shared)?;
-    let kind = |has_window: &bool| match *has_window {
-        true => "sliding_attention",
-        false => "full_attention",
-    };
+    let kind = |has_window: &bool| if *has_window { "sliding_attention" } else { "full_attention" };
     let mut config = metadata.decoder_config(json!({
         "model_type": "gemma4_text",
         "num_hidden_layers": layers,
-        "layer_types": Vec::from_iter(layout.has_window.iter().map(kind)),
+        "layer_types": layout.has_window.iter().map(kind).collect::<Vec<_>>(),
         "sliding_window": metadata.count("attention.sliding_window")?,
         "intermediate_size": width,
         "use_double_wide_mlp": is_doubled,
@@ -155,9 +152,10 @@ fn rotary_factor(metadata: &Metadata<'_>, head_dim: u64) -> Result<f64, String> 
     let bytes = gguf.data(tensor).map_err(|error| error.to_string())?;
     let factors = quants::floats(tensor.kind, &bytes);
     let turning = factors.iter().take_while(|factor| **factor == 1.0).count();
-    match factors[turning..].iter().all(|factor| *factor > 1e20) {
-        true => Ok(2.0 * turning as f64 / head_dim as f64),
-        false => Err(format!("`{ROPE_FACTORS}` scales frequencies, which is not supported")),
+    if factors[turning..].iter().all(|factor| *factor > 1e20) {
+        Ok(2.0 * turning as f64 / head_dim as f64)
+    } else {
+        Err(format!("`{ROPE_FACTORS}` scales frequencies, which is not supported"))
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn convert<'a>(metadata: &Metadata<'a>) -> Result<(Value, Vec<Mapping
     let config = metadata.decoder_config(json!({
         "model_type": "gpt_oss",
         "num_hidden_layers": layers,
-        "layer_types": Vec::from_iter(kinds.take(layers)),
+        "layer_types": kinds.take(layers).collect::<Vec<_>>(),
         "sliding_window": metadata.count("attention.sliding_window")?,
         "num_key_value_heads": key_heads,
         "head_dim": head_dim,

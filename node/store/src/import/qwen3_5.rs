@@ -78,16 +78,13 @@ pub(super) fn convert<'a>(metadata: &Metadata<'a>) -> Result<(Value, Vec<Mapping
 
 fn config(metadata: &Metadata<'_>, layout: &Layout) -> Result<Value, String> {
     let head_dim = metadata.head_dim("")?;
-    let kind = |is_recurrent: &bool| match *is_recurrent {
-        true => "linear_attention",
-        false => "full_attention",
-    };
+    let kind = |is_recurrent: &bool| if *is_recurrent { "linear_attention" } else { "full_attention" };
     let mut rope = metadata.rope(None)?;
     rope["partial_rotary_factor"] = json!(metadata.required("rope.dimension_count")? / head_dim as f64);
     let mut config = metadata.decoder_config(json!({
         "model_type": "qwen3_5",
         "num_hidden_layers": layout.is_recurrent.len(),
-        "layer_types": Vec::from_iter(layout.is_recurrent.iter().map(kind)),
+        "layer_types": layout.is_recurrent.iter().map(kind).collect::<Vec<_>>(),
         "num_key_value_heads": metadata.largest("attention.head_count_kv")?,
         "head_dim": head_dim,
         "rope_parameters": rope,
@@ -272,10 +269,7 @@ impl Layout {
         let (key_heads, is_tiled) = (self.key_heads, self.is_tiled);
         let shared = self.value_heads / key_heads;
         (0..self.value_heads).flat_map(move |head| {
-            let place = match is_tiled {
-                true => head % shared * key_heads + head / shared,
-                false => head,
-            };
+            let place = if is_tiled { head % shared * key_heads + head / shared } else { head };
             start + place * width..start + (place + 1) * width
         })
     }

@@ -60,8 +60,8 @@ impl NgramReader {
     /// # Errors
     /// A file cannot be opened.
     pub fn open(table: &NgramTable) -> io::Result<Self> {
-        let paths =
-            BTreeSet::from_iter(table.shards.iter().flat_map(|shard| &shard.places).map(|(path, _)| path));
+        let paths: BTreeSet<_> =
+            table.shards.iter().flat_map(|shard| &shard.places).map(|(path, _)| path).collect();
         let open = |path: &PathBuf| {
             let file = File::open(path)?;
             Ok((path.clone(), OpenFile { modified: file.metadata()?.modified()?, file }))
@@ -94,7 +94,7 @@ impl NgramReader {
         let columns = self.0.table.parts.iter().map(|part| {
             let bytes = start..start + part.bytes as usize;
             start = bytes.end;
-            Vec::from_iter(rows.iter().map(|row| &found[row][bytes.clone()])).concat()
+            rows.iter().map(|row| &found[row][bytes.clone()]).collect::<Vec<_>>().concat()
         });
         Ok(columns.collect())
     }
@@ -136,7 +136,7 @@ impl OpenTable {
     /// Divides the distinct rows into those of the cache and the missing ones.
     fn look_up(&self, rows: &[u64]) -> (Rows, Vec<u64>) {
         let (mut found, mut missing) = (Rows::new(), Vec::new());
-        let distinct = BTreeSet::from_iter(rows.iter().copied());
+        let distinct: BTreeSet<_> = rows.iter().copied().collect();
         let cache = self.cache.lock();
         for row in distinct {
             match cache.iter().find_map(|half| half.get(&row)) {

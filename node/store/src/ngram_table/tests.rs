@@ -52,7 +52,7 @@ fn folder(head_rows: u64, edit: impl Fn(&str, &mut Value) -> bool) -> tempfile::
     let header = Value::Object(header).to_string();
     let numbers = constants.iter().flat_map(|(_, numbers)| numbers).flat_map(|number| number.to_le_bytes());
     let start = (header.len() as u64).to_le_bytes().into_iter().chain(header.bytes()).chain(numbers);
-    fs::write(weights(&folder), Vec::from_iter(start)).unwrap();
+    fs::write(weights(&folder), start.collect::<Vec<_>>()).unwrap();
     writable(&folder).set_len(8 + header.len() as u64 + end).unwrap();
     folder
 }
@@ -78,7 +78,7 @@ fn a_long_prompt_reads_a_table_of_real_size_ahead_and_holds_little_of_it() {
     assert_eq!([model.table_bytes(), model.config.estimated_table_bytes()], [12_800_000_000; 2]);
 
     let reader = NgramReader::open(&model.ngram_tables[0]).unwrap();
-    let prompt = Vec::from_iter((0..13_000_u32).map(|nth| 100 + nth * 7919 % 248_000));
+    let prompt: Vec<_> = (0..13_000_u32).map(|nth| 100 + nth * 7919 % 248_000).collect();
     let rows_of =
         |first: usize| reader.table().hash.rows_of(&prompt[..prompt.len().min(first + CHUNK)], first);
     let began = std::time::Instant::now();

@@ -39,15 +39,18 @@ pub(super) fn tokenizer(gguf: &Gguf, tokens: &Tokens<'_>) -> Result<Value, Store
     if begins_with_space {
         decoders.push(json!({ "type": "Strip", "content": " ", "start": 1, "stop": 0 }));
     }
+    let normalizer = if begins_with_space {
+        json!({ "type": "Sequence", "normalizers": [prepend, replace] })
+    } else {
+        replace
+    };
+
     Ok(json!({
         "version": "1.0",
         "truncation": null,
         "padding": null,
         "added_tokens": tokens.added(),
-        "normalizer": match begins_with_space {
-            true => json!({ "type": "Sequence", "normalizers": [prepend, replace] }),
-            false => replace,
-        },
+        "normalizer": normalizer,
         "pre_tokenizer": null,
         "post_processor": null,
         "decoder": { "type": "Sequence", "decoders": decoders },

@@ -36,9 +36,10 @@ impl Request {
         let mut request: Self =
             serde_json::from_slice(message).map_err(|_| invalid("a request is malformed"))?;
         request.checkpoints.truncate(MAX_CHECKPOINTS);
-        match request.cached as usize <= request.tokens.len() {
-            true => Ok(request),
-            false => Err(invalid("a request has fewer tokens than are cached")),
+        if request.cached as usize <= request.tokens.len() {
+            Ok(request)
+        } else {
+            Err(invalid("a request has fewer tokens than are cached"))
         }
     }
 }
@@ -59,13 +60,14 @@ impl Offer {
         let offer: Self = serde_json::from_slice(message).map_err(|_| invalid("an offer is malformed"))?;
         let is_asked = |end: &u32| request.cached < *end && *end as usize <= request.tokens.len();
         let ends = &offer.ends;
-        match ends.len() <= MAX_CHECKPOINTS + 1
+        if ends.len() <= MAX_CHECKPOINTS + 1
             && ends.is_sorted_by(|a, b| a < b)
             && ends.iter().all(is_asked)
             && (request.other_layout.is_some() || !offer.has_other_layout)
         {
-            true => Ok(offer),
-            false => Err(invalid("an offer does not match the request")),
+            Ok(offer)
+        } else {
+            Err(invalid("an offer does not match the request"))
         }
     }
 }

@@ -192,10 +192,8 @@ impl Upload {
             }
             drop(message);
             loop {
-                let next = match is_polled {
-                    true => answer_polls(&mut frames, &jobs, progress)?,
-                    false => jobs.recv().ok(),
-                };
+                let next =
+                    if is_polled { answer_polls(&mut frames, &jobs, progress)? } else { jobs.recv().ok() };
                 let Some(piece) = next else {
                     return Ok(());
                 };

@@ -46,5 +46,5 @@ fn an_offer_has_only_prefixes_that_were_asked_for() {
     let request = Request::parse(request).unwrap();
     let is_valid = |ends: &&str| Offer::parse(format!(r#"{{"ends":[{ends}]}}"#).as_bytes(), &request).is_ok();
     let offers = ["", "3,8", "2", "9", "4,4", "5,4", "3,4,5,6,7", "-1"];
-    assert_eq!(Vec::from_iter(offers.into_iter().filter(is_valid)), ["", "3,8"]);
+    assert_eq!(offers.into_iter().filter(is_valid).collect::<Vec<_>>(), ["", "3,8"]);
 }

@@ -182,9 +182,10 @@ impl LayerShape {
             min: Vector::new(path, min, 1),
             max: Vector::new(path, max, 1),
         };
-        match self.is_clipped {
-            true => vec![clip("input_min", "input_max"), linear, clip("output_min", "output_max")],
-            false => vec![linear],
+        if self.is_clipped {
+            vec![clip("input_min", "input_max"), linear, clip("output_min", "output_max")]
+        } else {
+            vec![linear]
         }
     }
 }

@@ -93,10 +93,7 @@ fn merger(path: &str, hidden: u32, patches: u32, output: u32, norms_cells: bool)
     let joined = hidden * patches;
     let norm = |width| Step::layer_norm(&format!("{path}.norm"), width, EPS);
     let join = Step::JoinCell { patches, is_by_channel: false };
-    let mut steps = match norms_cells {
-        true => vec![join, norm(joined)],
-        false => vec![norm(hidden), join],
-    };
+    let mut steps = if norms_cells { vec![join, norm(joined)] } else { vec![norm(hidden), join] };
     steps.extend([
         Step::linear(&format!("{path}.linear_fc1"), joined, joined, true),
         Step::Activate(Activation::Gelu),

@@ -50,7 +50,7 @@ fn converted_files_come_in_with_their_tokens_ends_and_a_template() {
         let mut stops = bundle.stop_tokens.clone();
         stops.sort_unstable();
         let id = |token: &&str| u32::deserialize(&golden["special"][*token]).unwrap();
-        assert_eq!(stops, Vec::from_iter(ends.iter().map(id)), "{name}");
+        assert_eq!(stops, ends.iter().map(id).collect::<Vec<_>>(), "{name}");
         bundle.add_bos = false;
         let text = ModelText::new(bundle).unwrap();
         assert_eq!(

@@ -73,9 +73,12 @@ pub fn run(case: Case, hour: &Hour) -> anyhow::Result<Figures> {
     };
     let mut random = Random::new(case.seed ^ 0xda7);
     let talks = conversations(hour, case.agent.record().context);
-    let of_machine = |machine: &Machine| match case.load > 0 && machine.has_agent {
-        true => capacity::of_machine(machine, case.agent, &talks, &mut random),
-        false => 0.0,
+    let of_machine = |machine: &Machine| {
+        if case.load > 0 && machine.has_agent {
+            capacity::of_machine(machine, case.agent, &talks, &mut random)
+        } else {
+            0.0
+        }
     };
     let capacities: Vec<f64> = machines.iter().map(of_machine).collect();
     let capacity: f64 = capacities.iter().sum();
@@ -170,9 +173,10 @@ impl Running<'_> {
             Entry::Vacant(turns) => {
                 turns.insert(VecDeque::new());
                 let tools = &mut self.tools[due.owner];
-                match due.follows {
-                    true => tools.begun.push_back(index),
-                    false => tools.new.push_back(index),
+                if due.follows {
+                    tools.begun.push_back(index)
+                } else {
+                    tools.new.push_back(index)
                 }
                 self.use_tools(due.owner);
             }

@@ -93,9 +93,12 @@ impl Engine {
         let lost = |asked| (asked, GenerationEvent::Failed(Failure::EngineLost));
         let copies = self.cancel_copies(|_| true).into_iter().map(lost);
         let ended = std::mem::take(&mut self.sequences).into_values();
-        let ended = ended.map(|sequence| match sequence.began.is_some() {
-            true => lost(sequence.asked),
-            false => (sequence.asked, not_begun(&sequence.request)),
+        let ended = ended.map(|sequence| {
+            if sequence.began.is_some() {
+                lost(sequence.asked)
+            } else {
+                (sequence.asked, not_begun(&sequence.request))
+            }
         });
         let waiting = self.wedged.take().into_iter().flat_map(|(_, waiting)| waiting);
         let waiting = waiting.map(|(asked, request)| (asked, not_begun(&request)));

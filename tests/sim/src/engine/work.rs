@@ -57,9 +57,6 @@ impl Engine {
 
     /// Random factor on a step's duration, in permille; one step in fifty is disturbed by other work.
     pub(super) fn noise(&mut self) -> u64 {
-        match self.noise.one_in(50) {
-            true => self.noise.between(1300, 1800),
-            false => self.noise.between(960, 1040),
-        }
+        if self.noise.one_in(50) { self.noise.between(1300, 1800) } else { self.noise.between(960, 1040) }
     }
 }

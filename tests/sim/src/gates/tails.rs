@@ -228,10 +228,7 @@ impl History {
         let is_plain = lasts(WINDOW_S + trips, &|one| one.pattern != LatencyPattern::Slow);
         if is_plain && !self.excused[node] && lasts(trips, &is_blamed) {
             let escalates = trips + MIN_ANSWERS + ESCALATE_AFTER_S + 4 * REACTION_DELAY_S;
-            return Some(match lasts(escalates, &is_blamed) {
-                true => Stage::Escalated,
-                false => Stage::Tripped,
-            });
+            return Some(if lasts(escalates, &is_blamed) { Stage::Escalated } else { Stage::Tripped });
         }
         // What is between the two limits neither trips it nor clears it.
         let is_calm = |one: &Second| {

@@ -87,7 +87,7 @@ impl Node {
     }
 
     pub(super) fn end_loads(&mut self, awake: u64) {
-        for (model, _) in Vec::from_iter(self.loading.extract_if(.., |_, ready| awake >= *ready)) {
+        for (model, _) in self.loading.extract_if(.., |_, ready| awake >= *ready).collect::<Vec<_>>() {
             if let Some(record) = self.stored.iter().find(|record| record.name == model) {
                 self.engine.add_model(record);
                 self.promptness.forget(&model);
@@ -108,7 +108,7 @@ impl Node {
             }
         }
 
-        let mut unwanted = Vec::from_iter(self.engine.models().map(|record| record.name.clone()));
+        let mut unwanted: Vec<_> = self.engine.models().map(|record| record.name.clone()).collect();
         unwanted.retain(|model| !target.contains(model));
         let events = unwanted.iter().flat_map(|model| self.engine.remove_model(model)).collect();
         self.pass_on(events, now)

@@ -30,9 +30,10 @@ pub fn run(seed: u64) -> World {
 }
 
 fn any_endpoint(world: &mut World) -> Id {
-    match world.random.one_in(2) {
-        true => Id::Coordinator(world.random.between(1, COORDINATORS + 1)),
-        false => Id::Node(0),
+    if world.random.one_in(2) {
+        Id::Coordinator(world.random.between(1, COORDINATORS + 1))
+    } else {
+        Id::Node(0)
     }
 }
 

@@ -39,9 +39,10 @@ pub fn run(seed: u64) -> World {
 /// Starts answers that run through the next step, at the team's endpoints and at the laptops' own.
 fn ask_around(world: &mut World) {
     for _ in 0..3 {
-        let entry = match world.random.one_in(2) {
-            true => Id::Coordinator(world.random.between(1, COORDINATORS + 1)),
-            false => Id::Node(world.random.between(2, 4) as usize),
+        let entry = if world.random.one_in(2) {
+            Id::Coordinator(world.random.between(1, COORDINATORS + 1))
+        } else {
+            Id::Node(world.random.between(2, 4) as usize)
         };
         let model = &models()[world.random.between(0, 2) as usize].name;
         let class = Class::ALL[world.random.between(0, 3) as usize];

@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn each_time_gets_the_row_of_its_step_and_variant() {
-        let steps = |first: usize| Vec::from_iter((first..first + 8).map(|ms| [ms; 3]));
+        let steps = |first: usize| (first..first + 8).map(|ms| [ms; 3]).collect::<Vec<_>>();
         let times = json!({ "plain": steps(10), "folded-attention": steps(20) });
         let results = results(300, &Ok(times));
         let median = |row: &str| &results["qwen3.5-9b"][row]["value"];

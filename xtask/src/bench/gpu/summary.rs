@@ -31,10 +31,10 @@ pub(super) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)>
 
 /// The method, then each model's sampling values, and what Pomona's tuner and drafts did in each workload.
 pub(super) fn notes(raw: &Value) -> Vec<String> {
-    let mut notes = Vec::from_iter(METHOD.iter().map(ToString::to_string));
+    let mut notes: Vec<_> = METHOD.iter().map(ToString::to_string).collect();
     for (model, sides) in entries(raw) {
         let values = sampling(model);
-        let values = Vec::from_iter(entries(&values).map(|(field, value)| format!("{field} {value}")));
+        let values: Vec<_> = entries(&values).map(|(field, value)| format!("{field} {value}")).collect();
         notes.push(format!("{model} samples with {}.", values.join(", ")));
 
         for (workload, results) in entries(&sides[Side::Pomona.name()]) {

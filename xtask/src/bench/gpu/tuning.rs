@@ -38,14 +38,15 @@ fn describe(record: Option<&TuningRecord>) -> String {
         return "the tuner had no variant to try".to_owned();
     };
     let used = record.in_use.iter().map(|variant| format!("`{variant}`"));
-    let used = match Vec::from_iter(used).join(", ") {
+    let used = match used.collect::<Vec<_>>().join(", ") {
         names if names.is_empty() => "no variant".to_owned(),
         names => names,
     };
-    let pending = Vec::from_iter(record.pending.iter().map(|variant| format!("`{variant}`")));
-    match pending.is_empty() {
-        true => format!("the tuner had finished, and Pomona used {used}"),
-        false => format!("the tuner had not tried {}, and Pomona used {used}", pending.join(", ")),
+    let pending: Vec<_> = record.pending.iter().map(|variant| format!("`{variant}`")).collect();
+    if pending.is_empty() {
+        format!("the tuner had finished, and Pomona used {used}")
+    } else {
+        format!("the tuner had not tried {}, and Pomona used {used}", pending.join(", "))
     }
 }
 

@@ -4,8 +4,8 @@ use super::*;
 
 /// The selection in this workspace.
 fn selected(files: &[&str]) -> TestSelection {
-    let crates = Vec::from_iter(locked_packages().unwrap().iter().filter_map(WorkspaceCrate::of));
-    select(&Vec::from_iter(files.iter().map(PathBuf::from)), &crates)
+    let crates: Vec<_> = locked_packages().unwrap().iter().filter_map(WorkspaceCrate::of).collect();
+    select(&files.iter().map(PathBuf::from).collect::<Vec<_>>(), &crates)
 }
 
 fn only(package: &str) -> TestSelection {

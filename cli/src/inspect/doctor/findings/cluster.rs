@@ -155,15 +155,15 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
             all.push(finding(Level::Bad, what, why.clone(), advice));
         }
         Some(Err(why)) => {
-            let advice = match reaches_none(facts) {
-                true => {
-                    "this machine's own models answer, and it reconnects by itself. If the coordinator's address has changed, run `pomona node connect HOST:PORT`"
-                }
-                false => "check the coordinator's process with `pomona logs` on its machine, and restart it",
+            let advice = if reaches_none(facts) {
+                "this machine's own models answer, and it reconnects by itself. If the coordinator's address has changed, run `pomona node connect HOST:PORT`"
+            } else {
+                "check the coordinator's process with `pomona logs` on its machine, and restart it"
             };
-            let (level, advice) = match is_laptop_away(facts) {
-                true => (Level::Warning, format!("away from the cluster this is expected: {advice}")),
-                false => (Level::Bad, advice.to_owned()),
+            let (level, advice) = if is_laptop_away(facts) {
+                (Level::Warning, format!("away from the cluster this is expected: {advice}"))
+            } else {
+                (Level::Bad, advice.to_owned())
             };
             all.push(finding(level, what, why.clone(), advice));
         }
@@ -187,7 +187,7 @@ fn of_item(what: &'static str, item: Item) -> Finding {
 }
 
 fn raft(facts: &Facts, what: &'static str, status: &Status) -> Vec<Finding> {
-    let mut all = Vec::from_iter(rules::coordinators(status).into_iter().map(|item| of_item(what, item)));
+    let mut all: Vec<_> = rules::coordinators(status).into_iter().map(|item| of_item(what, item)).collect();
     if facts.is_coordinator && facts.is_laptop && status.coordinators.len() > 1 {
         all.push(finding(
             Level::Warning,
@@ -253,7 +253,7 @@ mod tests {
                 ..Facts::default()
             };
             let found = [coordinators(&facts), cluster(&facts)].concat();
-            assert_eq!(Vec::from_iter(found.iter().map(|one| one.level)), [level; 2], "{found:?}");
+            assert_eq!(found.iter().map(|one| one.level).collect::<Vec<_>>(), [level; 2], "{found:?}");
             let advice = found[1].advice.as_deref().unwrap();
             assert_eq!(advice.contains("expected"), level == Level::Warning, "{advice}");
         }

@@ -11,7 +11,8 @@ pub(super) fn refusal(facts: &Facts) -> Option<Finding> {
     let node = facts.node?.short();
     let of_probes = facts.coordinators.iter().filter_map(|(_, trip)| Some(&trip.as_ref().err()?.why));
     let of_status = facts.status.iter().filter_map(|status| status.as_ref().err());
-    let refusals = Vec::from_iter(of_probes.chain(of_status).filter_map(|why| NodeRefusal::in_message(why)));
+    let refusals: Vec<_> =
+        of_probes.chain(of_status).filter_map(|why| NodeRefusal::in_message(why)).collect();
     if refusals.contains(&NodeRefusal::Revoked) {
         // `join` refuses a coordinator's machine. Without a membership its node uses the cluster's authority.
         let remedy = if facts.is_coordinator {

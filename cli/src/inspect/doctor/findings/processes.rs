@@ -47,9 +47,8 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
     }
     // Only the cluster knows whether a coordinator's machine has a node too.
     facts.own.as_ref().filter(|own| !own.connected)?;
-    Some(match node_runs {
-        false => finding(Level::Warning, NODE, "it is stopped: only the coordinator runs", start),
-        true => finding(
+    Some(if node_runs {
+        finding(
             Level::Warning,
             NODE,
             "it runs, but is not connected to this machine's coordinator",
@@ -57,7 +56,9 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
                 "if that lasts, `pomona logs` says why; to restart it: {}",
                 facts.setup.restart_commands()
             ),
-        ),
+        )
+    } else {
+        finding(Level::Warning, NODE, "it is stopped: only the coordinator runs", start)
     })
 }
 
@@ -109,7 +110,7 @@ pub(super) fn node_states(facts: &Facts) -> Vec<Finding> {
     let has_verdict = stopped(facts).is_some() || crashing_engine(facts).is_some();
     let own = facts.own.iter().filter(|_| !has_verdict);
     let items = own.chain(others).filter_map(of_state).chain(gates);
-    Vec::from_iter(items.map(|item| finding(Level::Warning, NODE, item.problem, item.remedy)))
+    items.map(|item| finding(Level::Warning, NODE, item.problem, item.remedy)).collect::<Vec<_>>()
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ fn a_missing_draft_model_is_reported_with_its_pull_command() {
             model_problems: model_settings::problems(&Config::load(file, &variables).unwrap()),
             ..healthy()
         };
-        Vec::from_iter(findings(&facts).into_iter().filter_map(|one| one.advice))
+        findings(&facts).into_iter().filter_map(|one| one.advice).collect::<Vec<_>>()
     };
     let file = "[models.large]\ndraft_model = 'a/small'\n";
     let with_speculation = advice(file);
@@ -179,7 +179,7 @@ fn the_self_test_is_reported_by_its_consequence() {
         (Outcome::Unsupported, &[Level::Warning], "has none"),
     ] {
         let found = selftest(&Facts { selftest: Some(outcome), ..healthy() });
-        assert_eq!(Vec::from_iter(found.iter().map(|one| one.level)), levels);
+        assert_eq!(found.iter().map(|one| one.level).collect::<Vec<_>>(), levels);
         assert!(found.iter().any(|one| one.found.contains(words)), "{found:?}");
     }
 }

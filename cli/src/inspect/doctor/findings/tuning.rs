@@ -11,17 +11,18 @@ const ADVICE: &str =
 
 /// The variants that the record's models use, and then each one that was not chosen.
 pub(super) fn findings(record: &TuningRecord) -> Vec<Finding> {
-    let models = Vec::from_iter(record.models.iter().map(String::as_str)).join(", ");
+    let models = record.models.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
     let describe = |variant: &FastPath| match record.verdicts.get(variant) {
         Some(verdict) => format!("{variant} ({verdict})"),
         None => variant.to_string(),
     };
-    let mut summary = match record.in_use.is_empty() {
-        true => format!("{models}: uses no variant"),
-        false => format!("{models}: uses {}", Vec::from_iter(record.in_use.iter().map(describe)).join(", ")),
+    let mut summary = if record.in_use.is_empty() {
+        format!("{models}: uses no variant")
+    } else {
+        format!("{models}: uses {}", record.in_use.iter().map(describe).collect::<Vec<_>>().join(", "))
     };
     if !record.pending.is_empty() {
-        let pending = Vec::from_iter(record.pending.iter().map(|variant| variant.name())).join(", ");
+        let pending = record.pending.iter().map(|variant| variant.name()).collect::<Vec<_>>().join(", ");
         summary = format!("{summary}; not measured yet: {pending}");
     }
     let mut all = vec![good(WHAT, summary)];
@@ -67,7 +68,7 @@ mod tests {
         .unwrap();
         let lines = findings(&record).into_iter().map(|one| format!("{} {}", one.level, one.found));
         assert_eq!(
-            Vec::from_iter(lines),
+            lines.collect::<Vec<_>>(),
             [
                 "ok coder: uses forced-attention (1.25 times as fast)",
                 "warning coder: delta-kernel is not used: wrong: NaN; plain operations are used instead",

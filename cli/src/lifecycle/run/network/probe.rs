@@ -108,7 +108,7 @@ mod tests {
 
     /// Probes a Mac that refuses broadcasts, and each host that does not pass.
     fn on_mac(subnet: Subnet, coordinators: &[&str], passes: impl Fn(Ipv4Addr) -> bool) -> Outcome {
-        let coordinators = Vec::from_iter(coordinators.iter().map(|address| address.parse().unwrap()));
+        let coordinators: Vec<_> = coordinators.iter().map(|address| address.parse().unwrap()).collect();
         outcome(&probe(subnet, &coordinators, true, |target| {
             assert!(subnet.contains(target.into()), "{target}");
             assert!(![subnet.network(), subnet.address].contains(&target), "{target}");
@@ -123,7 +123,7 @@ mod tests {
             let subnet = Subnet { prefix_bits, ..OFFICE };
             let router = Ipv4Addr::from_bits(subnet.network().to_bits() + 1);
             let asked = [0, 1].map(|shift| sample(subnet, &[], shift));
-            let hosts = Vec::from_iter(asked.into_iter().flatten().chain([router]));
+            let hosts: Vec<_> = asked.into_iter().flatten().chain([router]).collect();
 
             for (one, other) in hosts.iter().flat_map(|one| hosts.iter().map(move |other| (*one, *other))) {
                 let found = on_mac(subnet, &[], |host| host == one || host == other);
@@ -159,8 +159,8 @@ mod tests {
         let asked_often = sample(OFFICE, &[], 0);
         assert_eq!(on_mac(OFFICE, &[], |host| !asked_often.contains(&host)), Allowed);
 
-        let off = Vec::from_iter((2..=9).map(|host| format!("192.168.1.{host}:7712")));
-        let off = Vec::from_iter(off.iter().map(String::as_str));
+        let off: Vec<_> = (2..=9).map(|host| format!("192.168.1.{host}:7712")).collect();
+        let off: Vec<_> = off.iter().map(String::as_str).collect();
         assert_eq!(on_mac(OFFICE, &off, |host| host.octets()[3] > 9), Allowed);
     }
 

@@ -42,9 +42,10 @@ impl Access {
         };
         let mut inner = self.inner();
         let Inner { ring, meter } = &mut *inner;
-        let reserved = match caller.is_line() {
-            true => meter.begin_deferred(ring, (*id, record), model, wall_s())?,
-            false => meter.begin(ring, (*id, record), model, wall_s())?,
+        let reserved = if caller.is_line() {
+            meter.begin_deferred(ring, (*id, record), model, wall_s())?
+        } else {
+            meter.begin(ring, (*id, record), model, wall_s())?
         };
         drop(inner);
         Ok(Some(KeyReservation {

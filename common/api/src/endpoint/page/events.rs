@@ -92,7 +92,7 @@ impl<B: Backend> Viewer<B> {
         let origin = origin_of(&**backend, caller);
         // The chat begins with the first model.
         models.sort_by_key(|model| backend.is_declined(&model.name, origin));
-        let mut declined = Vec::from_iter(models.iter().map(|model| &model.name));
+        let mut declined: Vec<_> = models.iter().map(|model| &model.name).collect();
         declined.retain(|model| backend.is_declined(model, origin));
         let model_names = |is_chat: bool| {
             let of_task = models.iter().filter(|model| model.task().is_chat() == is_chat);
@@ -102,9 +102,8 @@ impl<B: Backend> Viewer<B> {
             .iter()
             .map(|model| (model.name.as_str(), usable_context(&**backend, model, origin)))
             .collect();
-        let output_limits = BTreeMap::from_iter(
-            contexts.iter().map(|(model, context)| (*model, agent_output_tokens(*context))),
-        );
+        let output_limits: BTreeMap<_, _> =
+            contexts.iter().map(|(model, context)| (*model, agent_output_tokens(*context))).collect();
         // Machines' names are as private here as in metrics.
         let reports =
             backend.access().may_see_metrics(caller).map(|()| backend.reports()).unwrap_or_default();

@@ -39,9 +39,10 @@ impl<S: AsyncRead + AsyncWrite> ClientStream<S> {
     }
 
     fn writer(&mut self) -> Pin<&mut TimeoutWriter<S>> {
-        let limit = match self.is_transfer.load(Ordering::Relaxed) {
-            true => limits::TRANSFER_WRITE_TIMEOUT,
-            false => limits::IDLE_WRITE_TIMEOUT,
+        let limit = if self.is_transfer.load(Ordering::Relaxed) {
+            limits::TRANSFER_WRITE_TIMEOUT
+        } else {
+            limits::IDLE_WRITE_TIMEOUT
         };
         // Setting it restarts the timer.
         if self.stream.timeout() != Some(limit) {

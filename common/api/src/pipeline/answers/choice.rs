@@ -93,9 +93,10 @@ impl Choice {
         let work = running.plans.get(index).map(|plan| &plan.work).filter(|_| running.text.is_some());
         let is_scored_chat = !request.messages().is_empty() && request.sampling.top_logprobs.is_some();
         Self {
-            logprobs: match is_scored_chat {
-                true => Logprobs::Content(ContentLogprobs::default()),
-                false => Logprobs::All(Vec::new()),
+            logprobs: if is_scored_chat {
+                Logprobs::Content(ContentLogprobs::default())
+            } else {
+                Logprobs::All(Vec::new())
             },
             text: running.text.as_deref().map(ModelText::answer),
             reader: Reader::new(running.parser(index), stops, is_single, request.stream)

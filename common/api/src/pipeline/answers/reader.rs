@@ -170,9 +170,10 @@ impl Reader {
             Part::CallDelta(_) | Part::CallAbort if !self.is_in_call => None,
             Part::Call(call) => {
                 self.calls += 1;
-                Some(match std::mem::take(&mut self.is_in_call) {
-                    true => Delta::CallEnd(call),
-                    false => Delta::Piece(Piece::Call(nth, call)),
+                Some(if std::mem::take(&mut self.is_in_call) {
+                    Delta::CallEnd(call)
+                } else {
+                    Delta::Piece(Piece::Call(nth, call))
                 })
             }
             Part::CallStart(name) => {

@@ -180,9 +180,12 @@ fn message(running: &Running, index: usize, choice: &WholeAnswer) -> Value {
         message["reasoning_content"] = reasoning.into();
     }
     if !calls.is_empty() {
-        let arguments = |nth: usize, call: &Call| match running.request.tools.raw.contains(&call.name) {
-            true => raw_text(call),
-            false => choice.arguments(nth, call),
+        let arguments = |nth: usize, call: &Call| {
+            if running.request.tools.raw.contains(&call.name) {
+                raw_text(call)
+            } else {
+                choice.arguments(nth, call)
+            }
         };
         let calls = calls.into_iter();
         message["tool_calls"] = calls

@@ -41,10 +41,7 @@ pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let has_input = cursor::has_input(&fields);
     let is_mixed = has_input || cursor::has_flat_tools(&fields);
     let mixed_tools = is_mixed.then(|| cursor::tools(&mut fields)).transpose()?;
-    let messages = match has_input {
-        true => stateless_conversation(&mut fields)?,
-        false => messages(&fields)?,
-    };
+    let messages = if has_input { stateless_conversation(&mut fields)? } else { messages(&fields)? };
     let tools = mixed_tools.map_or_else(|| tools(&fields), Ok)?;
     let mut request = common(&fields, vec![Prompt::Chat(messages)])?;
     request.tools = tools;
@@ -205,7 +202,7 @@ fn reasoning(message: &Map<String, Value>) -> String {
     // Mistral's thoughts are lists of the pieces of a stream.
     let text = |thought: &Value| {
         let pieces = thought.as_array().map_or(std::slice::from_ref(thought), Vec::as_slice);
-        String::from_iter(pieces.iter().filter_map(|piece| piece.as_str().or(piece["text"].as_str())))
+        pieces.iter().filter_map(|piece| piece.as_str().or(piece["text"].as_str())).collect::<String>()
     };
     joined(thoughts.map(text))
 }

@@ -83,8 +83,8 @@ fn answer_ids(text: &ModelText, generated: &[u32], answer: &str, ending: &Ending
 }
 
 fn pack(messages: &[Message], answer: &str) -> Option<Vec<u32>> {
-    let mut turns =
-        Vec::from_iter(messages.iter().map(|message| (message.role.as_str(), message.content.as_str())));
+    let mut turns: Vec<_> =
+        messages.iter().map(|message| (message.role.as_str(), message.content.as_str())).collect();
     turns.push(("assistant", answer));
     let mut numbers = Vec::new();
     for part in serde_json::to_vec(&turns).ok()?.chunks(3) {

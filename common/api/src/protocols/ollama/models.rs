@@ -69,17 +69,12 @@ fn model_or_name(fields: &Map<String, Value>) -> Result<String, Failure> {
 pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord, origin: Option<NodeId>) -> Value {
     // Editors ask about every model, and give up the whole list if one of them fails.
     let has_files = record.task().is_chat() && !record.digests.is_adopted();
-    let text = match has_files {
-        true => backend.text(record).await.ok(),
-        false => None,
-    };
+    let text = if has_files { backend.text(record).await.ok() } else { None };
     let vision = sees(backend, record).await;
     let capabilities = capabilities(record.task(), text.as_deref(), vision);
     // Continue looks for `.Suffix` here before it sends one.
-    let template = match capabilities.contains(&"insert") {
-        true => "{{ .Prompt }}{{ .Suffix }}",
-        false => "{{ .Prompt }}",
-    };
+    let template =
+        if capabilities.contains(&"insert") { "{{ .Prompt }}{{ .Suffix }}" } else { "{{ .Prompt }}" };
     let mut info = json!({ "general.architecture": ARCHITECTURE, "general.basename": record.name });
     info[format!("{ARCHITECTURE}.context_length")] = usable_context(backend, record, origin).into();
     let parameters = match text {
@@ -129,10 +124,7 @@ fn capabilities(task: ModelTask, text: Option<&ModelText>, vision: bool) -> Vec<
 }
 
 fn entry(name: &str, record: &ModelRecord) -> Value {
-    let name = match name.contains(':') {
-        true => name.to_owned(),
-        false => format!("{name}{DEFAULT_TAG}"),
-    };
+    let name = if name.contains(':') { name.to_owned() } else { format!("{name}{DEFAULT_TAG}") };
     let digests = &record.digests;
     // Clients expect 64 hexadecimal digits, and the digests here may have a prefix.
     let digest = Sha256::digest(
@@ -153,9 +145,10 @@ fn details(record: &ModelRecord) -> Value {
     let (size, quantization) = if record.digests.is_adopted() || parameters == 0.0 {
         (String::new(), String::new())
     } else {
-        let size = match parameters < 1e9 {
-            true => format!("{:.0}M", parameters / 1e6),
-            false => format!("{:.1}B", parameters / 1e9),
+        let size = if parameters < 1e9 {
+            format!("{:.0}M", parameters / 1e6)
+        } else {
+            format!("{:.1}B", parameters / 1e9)
         };
         (size, format!("{:.1} bits", record.weight_bytes as f64 * 8.0 / parameters))
     };

@@ -159,10 +159,7 @@ fn prompt(fields: &Fields) -> Result<Option<Prompt>, Failure> {
     if asks(fields, "system") && suffix.is_empty() {
         return Err(unsupported("system", "`system` cannot be combined with a raw prompt"));
     }
-    Ok(Some(match suffix.is_empty() {
-        true => Prompt::Text(prompt),
-        false => Prompt::Fill(Fill::new(prompt, suffix)),
-    }))
+    Ok(Some(if suffix.is_empty() { Prompt::Text(prompt) } else { Prompt::Fill(Fill::new(prompt, suffix)) }))
 }
 
 /// Puts the `images` of a message before its text.

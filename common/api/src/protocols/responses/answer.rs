@@ -91,9 +91,10 @@ impl Format for ResponsesFormat {
                 }
             };
             item.text = text;
-            match item.kind.has_part() && index + 1 == choice.pieces.len() {
-                true => item.to_json(status_of(&choice.ending)),
-                false => item.to_json("completed"),
+            if item.kind.has_part() && index + 1 == choice.pieces.len() {
+                item.to_json(status_of(&choice.ending))
+            } else {
+                item.to_json("completed")
             }
         };
         let output: Vec<Value> = choice.pieces.iter().enumerate().map(item).collect();

@@ -173,9 +173,10 @@ impl Item {
     pub(super) fn of_call(running: &Running, tools: &ClientTools, nth: usize, name: &str) -> Self {
         let id = running.call_id(0, nth);
         let tool: Option<&ClientTool> = tools.get(name);
-        let (kind, type_name, prefix) = match tool.is_some_and(|tool| tool.is_custom) {
-            true => (Kind::Custom, "custom_tool_call", "ctc"),
-            false => (Kind::Function, "function_call", "fc"),
+        let (kind, type_name, prefix) = if tool.is_some_and(|tool| tool.is_custom) {
+            (Kind::Custom, "custom_tool_call", "ctc")
+        } else {
+            (Kind::Function, "function_call", "fc")
         };
         let mut head = json!({
             "id": format!("{prefix}_{}_{nth}", running.id),

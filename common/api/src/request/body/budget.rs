@@ -188,9 +188,10 @@ impl Lease {
         };
         let size = Size::of_request(request);
         let with_images = Size { bytes: size.bytes + request.image_bytes, ..size };
-        let kept = match with_images.exceeds(ORDINARY) {
-            true => size.memory() + IMAGE_COPIES * request.image_bytes,
-            false => 0,
+        let kept = if with_images.exceeds(ORDINARY) {
+            size.memory() + IMAGE_COPIES * request.image_bytes
+        } else {
+            0
         };
         drop(permit.split(permit.num_permits().saturating_sub(kept)));
     }

@@ -50,7 +50,7 @@ fn count_to_leave_out(images: &Images, excess: usize, step: usize) -> Option<usi
         *sum += image.len() - LEFT_OUT.len();
         Some(*sum)
     });
-    let savings = Vec::from_iter(savings);
+    let savings: Vec<_> = savings.collect();
 
     let last_needed = savings.iter().position(|saved| *saved >= excess)?;
     let in_steps = savings.partition_point(|saved| *saved <= savings[last_needed].next_multiple_of(step));
@@ -117,7 +117,7 @@ mod tests {
             marks
         };
 
-        let mut counts = Vec::from_iter((1..=40).map(left_out));
+        let mut counts: Vec<_> = (1..=40).map(left_out).collect();
         counts.dedup();
         assert_eq!(counts, [0, 5, 10, 15, 21, 26, 31]);
     }

@@ -132,7 +132,7 @@ async fn the_manuals_nginx_block_marks_requests_and_waits_for_long_answers() {
     // The prefix is optional, so the mark must not depend on it.
     let lines = block.lines().filter(|line| !line.contains("Prefix"));
     let names = lines.filter_map(|line| line.trim().strip_prefix("proxy_set_header ")?.split(' ').next());
-    let mut headers = Vec::from_iter(names.map(|name| (name, PUBLIC_HOST.1)));
+    let mut headers: Vec<_> = names.map(|name| (name, PUBLIC_HOST.1)).collect();
     // A browser sends this over plain HTTP, without `Sec-Fetch-Site`.
     headers.push(("origin", b"http://pomona.example.com"));
 

@@ -38,7 +38,7 @@ fn text_bundle() -> TextBundle {
 
 /// The text of a prompt, without its images.
 pub(super) fn prompt_text(request: &Request) -> String {
-    let ids = Vec::from_iter(request.prompt.iter().copied().filter(|id| !is_image_id(*id)));
+    let ids: Vec<_> = request.prompt.iter().copied().filter(|id| !is_image_id(*id)).collect();
     ModelText::new(text_bundle()).unwrap().text_of(&ids)
 }
 

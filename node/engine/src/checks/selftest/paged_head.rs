@@ -33,11 +33,10 @@ fn logits(format: Format, backend: &Backend) -> Result<f64, Exception> {
     let is_kept = |token: &u32| PAGES.contains(&(token / DraftVocabulary::PAGE_TOKENS));
     let tokens: Vec<u32> = (0..SHAPE[0] as u32).filter(is_kept).collect();
 
-    let logits = match backend.uses(FastPath::LeanDrafts) {
-        true => PagedHead::new(&layer, &PAGES)?.logits(&input, backend)?,
-        false => {
-            layer.apply(&input, backend)?.take_axis(Array::from_slice(&tokens, &[tokens.len() as i32]), 1)?
-        }
+    let logits = if backend.uses(FastPath::LeanDrafts) {
+        PagedHead::new(&layer, &PAGES)?.logits(&input, backend)?
+    } else {
+        layer.apply(&input, backend)?.take_axis(Array::from_slice(&tokens, &[tokens.len() as i32]), 1)?
     };
 
     let logit = |token: &u32| dot(x.row(0), values.row(*token as usize));

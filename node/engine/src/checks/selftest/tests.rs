@@ -38,14 +38,15 @@ fn progress_adds_up_to_the_result() {
         SelftestProgress::Began { planned, .. } => names = planned,
         SelftestProgress::Checked(check) => checks.push(check),
     });
-    assert_eq!(names, Vec::from_iter(checks.iter().map(|check| check.name.clone())));
+    assert_eq!(names, checks.iter().map(|check| check.name.clone()).collect::<Vec<_>>());
     assert_eq!(checks, result.unwrap().checks);
 }
 
 #[test]
 fn the_full_form_begins_with_the_short_one_and_leaves_further_formats_for_later() {
     let backend = Backend::detect();
-    let names = |is_short| Vec::from_iter(plan(&backend, is_short).into_iter().map(|(case, _)| case.name));
+    let names =
+        |is_short| plan(&backend, is_short).into_iter().map(|(case, _)| case.name).collect::<Vec<_>>();
     let (short, full) = (names(true), names(false));
     let rest = full.strip_prefix(short.as_slice()).unwrap();
     let first = |block: &str| rest.iter().position(|name| name.starts_with(block)).unwrap();
@@ -90,11 +91,12 @@ fn mixing_rows(input: &Attend<'_>, scale: f32, backend: &Backend) -> Result<Arra
 
 #[test]
 fn a_wrong_fast_path_is_named() {
-    let planted = attention::case("planted", Size::Short, EQUAL_ROWS, |input, scale, backend| match backend
-        .uses(FastPath::FusedAttention)
-    {
-        true => mixing_rows(input, scale, backend),
-        false => attend(input, scale, backend),
+    let planted = attention::case("planted", Size::Short, EQUAL_ROWS, |input, scale, backend| {
+        if backend.uses(FastPath::FusedAttention) {
+            mixing_rows(input, scale, backend)
+        } else {
+            attend(input, scale, backend)
+        }
     });
     let check = planted.check(&gpu_code());
     assert!(!check.passed && check.error > Some(4.0 * tolerance(Dtype::Bfloat16)), "{check}");
@@ -118,10 +120,7 @@ fn fast_path_is_blamed_after_two_exceptions_or_one_wrong_result() {
                 return Ok(0.0);
             }
             left.set(left.get() - 1);
-            match is_exception {
-                true => Err(Exception::custom("out of memory")),
-                false => Ok(1.0),
-            }
+            if is_exception { Err(Exception::custom("out of memory")) } else { Ok(1.0) }
         };
         let check = Case::new("planted", Size::Short, &[FastPath::FusedAttention], measure).check(&backend);
         assert_eq!((check.passed, check.wrong_path), (!is_blamed, is_blamed.then_some(path)), "{check}");

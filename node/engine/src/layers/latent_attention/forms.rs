@@ -89,9 +89,10 @@ impl Step<'_> {
             match &self.stored {
                 Stored::Packed(entries) => self.weighted_sums(&queries, entries, &mask, backend),
                 Stored::Dense(entries) | Stored::Dequantized(entries) => {
-                    match backend.is_gpu() && entries.dim(0) > 1 {
-                        true => self.weighted_sums(&queries, &InSpans(entries.clone()), &mask, backend),
-                        false => self.weighted_sums(&queries, entries, &mask, backend),
+                    if backend.is_gpu() && entries.dim(0) > 1 {
+                        self.weighted_sums(&queries, &InSpans(entries.clone()), &mask, backend)
+                    } else {
+                        self.weighted_sums(&queries, entries, &mask, backend)
                     }
                 }
             }
@@ -129,10 +130,7 @@ impl Step<'_> {
         let (latents, seen) = (backend.widen(&latents)?, entries.dim(2));
         // Fused kernels take only keys and values of one width.
         let can_fuse = queries.dim(2) == of_values.dim(1);
-        let mask = match can_fuse {
-            true => self.mask.clone(),
-            false => self.mask.explicit(self.len, seen, backend)?,
-        };
+        let mask = if can_fuse { self.mask.clone() } else { self.mask.explicit(self.len, seen, backend)? };
         in_turns(queries.dim(1), heads_at_once, |heads, previous| {
             let matrices = |all: &Array| ops::after_any(part(all, 0, heads)?, previous);
             let nope = latents.matmul(matrices(&of_keys)?)?.as_dtype(dtype)?;
@@ -146,9 +144,10 @@ impl Step<'_> {
                 sinks: None,
                 len: self.len,
             };
-            match can_fuse {
-                true => attend(&input, self.scale, backend),
-                false => attend_unfused(&input, self.scale, backend),
+            if can_fuse {
+                attend(&input, self.scale, backend)
+            } else {
+                attend_unfused(&input, self.scale, backend)
             }
         })
     }

@@ -49,11 +49,10 @@ impl Scan {
         let (key, value) = (matrices(&self.keys, key_dim, 1)?, matrices(&self.values, 1, value_dim)?);
 
         // Without a compiler, a product saves one of three passes over the state.
-        let state = match backend.uses(FastPath::CompiledActivations) {
-            true => {
-                DECAY_AND_UPDATE.with(|graph| graph.apply([&state, &log_decay, &key, &value], backend))?
-            }
-            false => addmm(state.multiply(log_decay.exp()?)?, key, value, 1.0, 1.0)?,
+        let state = if backend.uses(FastPath::CompiledActivations) {
+            DECAY_AND_UPDATE.with(|graph| graph.apply([&state, &log_decay, &key, &value], backend))?
+        } else {
+            addmm(state.multiply(log_decay.exp()?)?, key, value, 1.0, 1.0)?
         };
 
         let output = matrices(&self.queries, 1, key_dim)?.matmul(&state)?;

@@ -120,9 +120,10 @@ impl<'a> FeedImages<'a> {
             }
         }
         let image_ids = feed.tokens.iter().filter(|token| is_image_id(**token)).count();
-        match parts.iter().map(|part| part.rows.len()).sum::<usize>() == image_ids {
-            true => Ok(parts),
-            false => Err(Exception::custom("a feed does not match the layout of its images")),
+        if parts.iter().map(|part| part.rows.len()).sum::<usize>() == image_ids {
+            Ok(parts)
+        } else {
+            Err(Exception::custom("a feed does not match the layout of its images"))
         }
     }
 }
@@ -172,8 +173,9 @@ fn blocks_of(span: &Span, layout: &ImageLayout) -> Result<Vec<Range<u32>>, Excep
     let (start, end) = (span.start, span.start + span.len);
     let overlaps = |block: &Range<u32>| block.start < end && start < block.end && block.len() > 1;
     let blocks: Vec<Range<u32>> = layout.unsplittable().filter(overlaps).collect();
-    match blocks.iter().all(|block| start <= block.start && block.end <= end) {
-        true => Ok(blocks),
-        false => Err(Exception::custom("a step splits an image whose tokens see each other")),
+    if blocks.iter().all(|block| start <= block.start && block.end <= end) {
+        Ok(blocks)
+    } else {
+        Err(Exception::custom("a step splits an image whose tokens see each other"))
     }
 }

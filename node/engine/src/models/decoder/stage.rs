@@ -21,18 +21,16 @@ impl Decoder {
 
     /// Layers that a pass still has to go through, for its logits or the last activations, or else for its KV.
     pub(crate) fn needed_layers(&self, pass: &Pass, needs_states: bool) -> usize {
-        match needs_states || pass.wants_logits() {
-            true => self.layers_left(pass),
-            false => self.prefill_layers().saturating_sub(pass.layer),
+        if needs_states || pass.wants_logits() {
+            self.layers_left(pass)
+        } else {
+            self.prefill_layers().saturating_sub(pass.layer)
         }
     }
 
     /// Memory for the KV of some layers, without rows yet. An MTP head belongs to the last layer.
     pub(crate) fn stage_slabs(&self, layers: Range<usize>) -> KvSlabs {
-        let end = match layers.end >= self.prefill_layers() {
-            true => usize::MAX,
-            false => layers.end,
-        };
+        let end = if layers.end >= self.prefill_layers() { usize::MAX } else { layers.end };
         self.new_slabs().of_layers(layers.start..end)
     }
 

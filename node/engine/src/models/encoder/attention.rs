@@ -67,9 +67,10 @@ impl Groups {
                 rows,
                 len,
                 tokens: Array::from_slice(&tokens, &[rows * len]),
-                padding: match is_even {
-                    true => None,
-                    false => Some(Array::from_slice(&scores, &[rows, 1, 1, len]).as_dtype(dtype)?),
+                padding: if is_even {
+                    None
+                } else {
+                    Some(Array::from_slice(&scores, &[rows, 1, 1, len]).as_dtype(dtype)?)
                 },
             });
             rest = others;

@@ -87,9 +87,10 @@ impl EncoderLoading {
                 None => Rope::of_model(&self.source.config, None, &self.source.backend),
             },
             final_norm: self.optional_norm("", self.blocks.names.final_norm)?,
-            head: match self.config.spec.task == ModelTask::Rerank {
-                true => self.classifier()?,
-                false => self.dense_modules()?,
+            head: if self.config.spec.task == ModelTask::Rerank {
+                self.classifier()?
+            } else {
+                self.dense_modules()?
             },
             config: self.config.clone(),
             backend: self.source.backend.clone(),
@@ -126,10 +127,7 @@ impl EncoderLoading {
         let is_rotary = self.blocks.position_table.is_none();
         Ok(Attention {
             heads: Heads { queries: queries as i32, keys: keys as i32, dim: dim as i32 },
-            scale: match is_rotary {
-                true => config.attention_scale,
-                false => (dim as f32).sqrt().recip(),
-            },
+            scale: if is_rotary { config.attention_scale } else { (dim as f32).sqrt().recip() },
             qkv: Joined::new(qkv, self.source.backend.dtype)?,
             qk_norms: match names.qk_norms {
                 Some([of_queries, of_keys]) => Some([
@@ -193,9 +191,10 @@ impl EncoderLoading {
                 self.head_linear("classifier", 1, hidden)?,
             ]);
         }
-        let [dense, classifier] = match self.source.tensors.contains_key("classifier.out_proj.weight") {
-            true => ["classifier.dense", "classifier.out_proj"],
-            false => ["pooler.dense", "classifier"],
+        let [dense, classifier] = if self.source.tensors.contains_key("classifier.out_proj.weight") {
+            ["classifier.dense", "classifier.out_proj"]
+        } else {
+            ["pooler.dense", "classifier"]
         };
         Ok(vec![
             self.head_linear(dense, hidden, hidden)?,

@@ -104,9 +104,10 @@ impl Source {
             self.dense(&own, width)?
         };
         let gate = format!("{path}.shared_expert_gate");
-        let share = match self.tensors.contains_key(&format!("{gate}.weight")) {
-            true => Some(self.linear(&gate, 1, hidden)?),
-            false => None,
+        let share = if self.tensors.contains_key(&format!("{gate}.weight")) {
+            Some(self.linear(&gate, 1, hidden)?)
+        } else {
+            None
         };
         Ok(SharedExpert { gate_up, down, share })
     }

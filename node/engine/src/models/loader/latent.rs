@@ -36,12 +36,13 @@ impl Source {
         if config.has_gate {
             input.push(self.linear(&of("g_proj"), heads, hidden)?);
         }
-        let projections = match self.tensors.contains_key(&of("kv_b_proj.weight")) {
-            true => self.split_projections(&of("kv_b_proj"), &config)?,
-            false => Projections {
+        let projections = if self.tensors.contains_key(&of("kv_b_proj.weight")) {
+            self.split_projections(&of("kv_b_proj"), &config)?
+        } else {
+            Projections {
                 keys: self.head_matrices(&of("embed_q"), config.rank, config.nope_dim)?,
                 values: self.head_matrices(&of("unembed_out"), config.value_dim, config.rank)?,
-            },
+            }
         };
         Ok(LatentAttention {
             config,

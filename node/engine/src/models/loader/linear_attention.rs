@@ -44,9 +44,10 @@ impl Source {
             config,
             input: self.linear(&of("in_proj"), width + channels + config.heads, hidden)?,
             conv: self.convolution(&of("conv1d.weight"), channels, config.kernel)?,
-            conv_bias: match self.tensors.contains_key(&of("conv1d.bias")) {
-                true => Some(self.vector(&of("conv1d.bias"), channels)?),
-                false => None,
+            conv_bias: if self.tensors.contains_key(&of("conv1d.bias")) {
+                Some(self.vector(&of("conv1d.bias"), channels)?)
+            } else {
+                None
             },
             decay: self.by_head(&of("A_log"), config.heads, 1)?.exp()?.negative()?,
             time_step_bias: self.by_head(&of("dt_bias"), config.heads, 1)?,
@@ -72,12 +73,13 @@ impl Source {
         Ok(Lightning {
             config,
             input: Joined::new(input, self.backend.dtype)?,
-            qk_norm: match config.has_qk_norm {
-                true => Some([
+            qk_norm: if config.has_qk_norm {
+                Some([
                     self.vector(&of("query_layernorm.weight"), config.dim)?,
                     self.vector(&of("key_layernorm.weight"), config.dim)?,
-                ]),
-                false => None,
+                ])
+            } else {
+                None
             },
             log_decay: Lightning::log_decay(config.heads, layer, self.config.num_hidden_layers),
             norm: self.vector(&of("g_norm.weight"), width)?,

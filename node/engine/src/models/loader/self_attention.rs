@@ -44,10 +44,7 @@ impl Source {
         if let (Some(of_queries), Some(of_keys), Some(of_head)) = (order(heads), order(kv_heads), order(1)) {
             q = permuted(&q, &of_queries)?;
             k = k.map(|k| permuted(&k, &of_keys)).transpose()?;
-            let orders = match config.qk_norm_of_all {
-                true => [&of_queries, &of_keys],
-                false => [&of_head; 2],
-            };
+            let orders = if config.qk_norm_of_all { [&of_queries, &of_keys] } else { [&of_head; 2] };
             for (norm, order) in qk_norm.iter_mut().flatten().zip(orders) {
                 *norm = norm.take_axis(order, 0)?;
             }
@@ -62,10 +59,7 @@ impl Source {
             qk_norm,
             rope: Rope::index_of_layer(&config, layer),
             values,
-            sinks: match config.has_sinks {
-                true => Some(self.vector(&of("sinks"), heads)?),
-                false => None,
-            },
+            sinks: if config.has_sinks { Some(self.vector(&of("sinks"), heads)?) } else { None },
             gate,
             out: self.linear(&of("o_proj"), hidden, heads * dim)?,
             has_window: config.has_window(layer),

@@ -102,8 +102,8 @@ impl Source {
 /// Whether the norms of a converted model with streams are stored less one. Converters differ in that, so the numbers
 /// tell: those of the mixers' norms lie around 0 or around 1.
 pub(super) fn converted_norms_lack_one(tensors: &HashMap<String, Array>) -> Result<bool, Exception> {
-    let mut norms =
-        Vec::from_iter(tensors.keys().filter(|name| name.ends_with(".attn_hyper_connection.hc_norm.weight")));
+    let mut norms: Vec<_> =
+        tensors.keys().filter(|name| name.ends_with(".attn_hyper_connection.hc_norm.weight")).collect();
     norms.sort();
 
     let mean = |name: &String| {

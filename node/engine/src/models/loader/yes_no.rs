@@ -21,10 +21,7 @@ impl Source {
             return Ok(None);
         };
         let tokens = Array::from_slice(&tokens, &[2]);
-        let rows = match is_tied {
-            true => embedding.weight.take_rows(&tokens)?,
-            false => self.rows_of_head(&tokens)?,
-        };
+        let rows = if is_tied { embedding.weight.take_rows(&tokens)? } else { self.rows_of_head(&tokens)? };
         if !self.reads {
             return Ok(None);
         }

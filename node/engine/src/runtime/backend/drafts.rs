@@ -30,10 +30,7 @@ impl Backend {
         let kept: u64 = kinds.map(|kind| rollback_numbers(kind, config)).sum();
         let of_tables = config.ngrams.as_ref().map_or(0, |ngrams| ngrams.layers.len() as u64)
             * u64::from(config.residual_width());
-        let draw_bytes = match self.pipelines {
-            true => DEVICE_DRAW_BYTES,
-            false => HOST_DRAW_BYTES,
-        };
+        let draw_bytes = if self.pipelines { DEVICE_DRAW_BYTES } else { HOST_DRAW_BYTES };
         DraftCost {
             short_depth: match self.name {
                 "metal" => self.metal_decode_tokens(config).saturating_sub(1),
@@ -53,9 +50,10 @@ impl Backend {
             // The split kernel takes neither sinks nor the mask array of a window, and keys in 8 bits reach no kernel.
             let is_plain =
                 config.layer_kind(layer).sees_all_tokens() && !config.has_sinks && !self.quantizes_kv;
-            let queries = match is_plain && kept.heads > 1 && METAL_SPLIT_WIDTHS.contains(&kept.dim) {
-                true => METAL_SPLIT_QUERIES,
-                false => METAL_DECODE_QUERIES,
+            let queries = if is_plain && kept.heads > 1 && METAL_SPLIT_WIDTHS.contains(&kept.dim) {
+                METAL_SPLIT_QUERIES
+            } else {
+                METAL_DECODE_QUERIES
             };
             queries * kept.heads / config.num_attention_heads.max(1)
         };

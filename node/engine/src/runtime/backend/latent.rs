@@ -32,10 +32,8 @@ impl Plan {
     /// that: the scheduler reserves them besides.
     pub(crate) fn of(size: Size, config: &LatentConfig, backend: &Backend) -> Self {
         let (keys, number) = (size.rows * size.seen, backend.kv_number_bytes());
-        let copy = match size.is_dequantized {
-            true => keys * backend.dequantized_bytes(config.stored_dim()) / 2,
-            false => 0,
-        };
+        let copy =
+            if size.is_dequantized { keys * backend.dequantized_bytes(config.stored_dim()) / 2 } else { 0 };
         let room = backend.max_dequantized_bytes.saturating_sub(copy);
         // Keys exist twice: before and after the rotary key is joined to them.
         let expansion = keys * number * u64::from(config.nope_dim + config.key_dim() + config.value_dim);

@@ -186,10 +186,7 @@ impl EmulatedKernel {
 impl Launcher for EmulatedKernel {
     fn apply(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
         self.emulate(launch)?;
-        match self.state.runs_on_metal {
-            true => self.run_on_metal(launch),
-            false => self.emulated_outputs(launch),
-        }
+        if self.state.runs_on_metal { self.run_on_metal(launch) } else { self.emulated_outputs(launch) }
     }
 }
 

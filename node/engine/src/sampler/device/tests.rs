@@ -42,7 +42,7 @@ fn random_logits(width: usize, below: &mut impl FnMut(usize) -> usize) -> Vec<f3
         _ => f32::NEG_INFINITY,
     };
 
-    let mut logits = Vec::from_iter((0..width).map(&mut logit));
+    let mut logits: Vec<_> = (0..width).map(&mut logit).collect();
     logits[below(width)] = 0.0;
     logits
 }
@@ -100,8 +100,8 @@ fn draws_equal_those_of_a_sort_of_the_whole_vocabulary() -> Result<(), Exception
     for seed in 0..300 {
         let mut below = random(seed);
         let width = if seed < 3 { 248_320 } else { [700, 2049, 4096, 4097 + below(3000)][below(4)] };
-        let draws = Vec::from_iter((0..=below(4)).map(|_| random_draw(&mut below)));
-        let logits = Vec::from_iter(draws.iter().flat_map(|_| random_logits(width, &mut below)));
+        let draws: Vec<_> = (0..=below(4)).map(|_| random_draw(&mut below)).collect();
+        let logits: Vec<_> = draws.iter().flat_map(|_| random_logits(width, &mut below)).collect();
         let logits = Array::from_slice(&logits, &[draws.len() as i32, width as i32]);
 
         let (got, want) = (sample(&logits, &draws, &backend)?, released_draw(&logits, &draws)?);
@@ -133,7 +133,7 @@ fn a_draw_among_some_tokens_equals_one_with_the_others_masked() -> Result<(), Ex
     let backend = plain();
     for seed in 0..100 {
         let mut below = random(seed);
-        let ids = Vec::from_iter((0..9000).filter(|_| below(3) == 0));
+        let ids: Vec<_> = (0..9000).filter(|_| below(3) == 0).collect();
         let (kept, draws) = (random_logits(ids.len(), &mut below), [random_draw(&mut below)]);
         let mut all = vec![f32::NEG_INFINITY; 9000];
         for (id, logit) in ids.iter().zip(&kept) {

@@ -134,10 +134,7 @@ impl Plan {
     pub(super) fn kv_bytes(&self, decoder: &Decoder) -> u64 {
         let cost = decoder.new_slabs().cost();
         let checked = 2 * cost.of(self.checked_capacity().into());
-        match self.workloads.is_empty() {
-            true => checked,
-            false => checked.max(cost.of(self.timed_capacity().into())),
-        }
+        if self.workloads.is_empty() { checked } else { checked.max(cost.of(self.timed_capacity().into())) }
     }
 
     /// The timed steps in words, such as `5, 8, 16 tokens after 512`.
@@ -146,7 +143,7 @@ impl Plan {
             return "-".to_owned();
         }
         let tokens = self.workloads.iter().map(|kind| kind.tokens[1].to_string());
-        format!("{} tokens after {}", Vec::from_iter(tokens).join(", "), self.context)
+        format!("{} tokens after {}", tokens.collect::<Vec<_>>().join(", "), self.context)
     }
 }
 

@@ -77,7 +77,7 @@ impl Trial {
         let Some((kind, side)) = kinds.find_map(|(kind, workload)| Some((kind, workload.next_side()?)))
         else {
             let samples = self.plan.workloads.iter().map(|kind| kind.samples.clone());
-            return Ok(Some(judge(&Vec::from_iter(samples), self.is_default)));
+            return Ok(Some(judge(&samples.collect::<Vec<_>>(), self.is_default)));
         };
         self.time_slice(decoder, kind, side)?;
         Ok(None)

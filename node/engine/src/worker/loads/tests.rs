@@ -87,7 +87,7 @@ fn an_mtp_head_drafts_from_kv_in_8_bits() {
         let lane = engine.worker.models.lane(&model_name()).unwrap();
         assert!(!speculates || lane.kv.is_quantized(lane.decoder.config.mtp_attention_layer() as usize));
         // Without repetitions, so that the first drafts are the head's.
-        let prompt = Vec::from_iter(10..90);
+        let prompt: Vec<_> = (10..90).collect();
         let answer = engine.run(vec![request(&prompt, biased(2.0, 1))]).remove(0);
         assert_eq!(answer.reuse.drafted_tokens > 0, speculates);
         answer

@@ -28,12 +28,12 @@ fn lean_drafts_name_the_rare_tokens_of_their_own_conversation() {
     let mut engine = load(folder.path(), true, false);
     let misses = |engine: &mut Engine, prompt: &[u32]| {
         let Answer { tokens, reuse, .. } = answer(engine, prompt, Sampling::greedy(), 16);
-        assert_eq!(tokens, Vec::from_iter((1..=16).map(large_id)));
+        assert_eq!(tokens, (1..=16).map(large_id).collect::<Vec<_>>());
         assert!(reuse.drafted_tokens >= 6, "{reuse:?}");
         reuse.drafted_tokens - reuse.accepted_tokens
     };
     // Backwards, so that the n-gram lookup finds no match.
-    assert_eq!(misses(&mut engine, &Vec::from_iter((0..=20).rev())), 0);
+    assert_eq!(misses(&mut engine, &(0..=20).rev().collect::<Vec<_>>()), 0);
     assert!(misses(&mut engine, &[70, 80, 0]) > 0);
 
     let decoder = &mut engine.worker.models.lane_mut(&model_name()).unwrap().decoder;

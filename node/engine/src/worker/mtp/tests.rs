@@ -24,7 +24,7 @@ fn drafts_of_a_predicting_mtp_head_are_accepted() {
             let greedy = Sampling { temperature: 0.0, ..Sampling::default() };
             let turn = engine.run(vec![Request { max_tokens: 16, ..request(&prompt, greedy) }]);
             let Answer { tokens, reuse, cached, .. } = &turn[0];
-            assert_eq!(*tokens, Vec::from_iter(first + 1..=first + 16));
+            assert_eq!(*tokens, (first + 1..=first + 16).collect::<Vec<_>>());
             assert_eq!(reuse.accepted_tokens, reuse.drafted_tokens, "{pipelines}, {first}");
             assert!(reuse.accepted_tokens >= 8 && *cached >= least_cached, "{turn:?}");
             prompt.extend(tokens);

@@ -76,7 +76,7 @@ fn penalties_give_one_answer_in_queued_steps_with_drafts_and_on_the_host() {
         let requests =
             samplings.iter().map(|one| Request { max_tokens: 40, ..request(&prompt, one.clone()) });
         // Each alone, and then all in one step.
-        let mut answers = Vec::from_iter(requests.clone().flat_map(|one| engine.run(vec![one])));
+        let mut answers: Vec<_> = requests.clone().flat_map(|one| engine.run(vec![one])).collect();
         answers.extend(engine.run(requests.collect()));
         answers
     };
@@ -184,11 +184,17 @@ fn rows_that_draw_on_the_host_and_on_the_device_answer_together_as_alone() {
     for tiny in ["untied_biased", "qwen3_5"] {
         let folder = with_long_context(tiny);
         // More rows than one slab of states holds, of which some end early.
-        let requests = Vec::from_iter((0..14).map(|seed: u32| {
-            let top_logprobs = (seed % 5 == 1).then_some(2);
-            let sampling = Sampling { seed: seed.into(), top_k: 20, top_logprobs, ..Sampling::default() };
-            Request { class: Class::Batch, max_tokens: 4 + seed, ..request(&letters(40 + seed), sampling) }
-        }));
+        let requests: Vec<_> = (0..14)
+            .map(|seed: u32| {
+                let top_logprobs = (seed % 5 == 1).then_some(2);
+                let sampling = Sampling { seed: seed.into(), top_k: 20, top_logprobs, ..Sampling::default() };
+                Request {
+                    class: Class::Batch,
+                    max_tokens: 4 + seed,
+                    ..request(&letters(40 + seed), sampling)
+                }
+            })
+            .collect();
 
         let together = Engine::new(folder.path(), false, true).run(requests.clone());
         let mut engine = Engine::new(folder.path(), false, true);

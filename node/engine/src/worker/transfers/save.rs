@@ -292,9 +292,8 @@ impl Save {
         let due = plan.due_tails(&turns.tails(store, &path));
         let last = due.iter().copied().fold(plan.prompt_end, u32::max);
         self.defers_tails = Some(due.len() < plan.tails.len());
-        self.blocks.retain(|block| match block.extent.is_tail {
-            true => due.contains(&block.extent.end),
-            false => block.extent.end <= last,
+        self.blocks.retain(|block| {
+            if block.extent.is_tail { due.contains(&block.extent.end) } else { block.extent.end <= last }
         });
         let is_missing = |block: &Block| block.extent.end <= plan.prompt_end && store.wants(&block.id);
         !plan.is_final || !path.blocks.iter().any(is_missing)

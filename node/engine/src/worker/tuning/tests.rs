@@ -78,7 +78,7 @@ fn right_variants_pass_their_check_and_the_record_survives_a_restart() {
     for (tiny, variants) in [("qwen3_5_moe_q4", vec![JOINED, F16]), ("gemma4_moe_q4", vec![JOINED, F16])] {
         let folder = tempfile::tempdir().unwrap();
         let tuned = finish(&mut start(tiny, folder.path(), 1, None), folder.path());
-        assert_eq!(Vec::from_iter(tuned.verdicts.keys().copied()), variants);
+        assert_eq!(tuned.verdicts.keys().copied().collect::<Vec<_>>(), variants);
         assert_eq!(tuned.verdicts[&JOINED], Verdict::Right);
         // All steps take equally long here, so the defaults stand.
         assert!(!tuned.verdicts.values().any(Verdict::is_fault), "{tuned:?}");

@@ -20,7 +20,7 @@ impl Worker {
         if self.tuner.unverified.is_none() {
             return Ok(());
         }
-        for model in Vec::from_iter(self.models.lanes().map(|(model, _)| model.clone())) {
+        for model in self.models.lanes().map(|(model, _)| model.clone()).collect::<Vec<_>>() {
             self.verify_now(&model)?;
         }
         self.tuner.unverified = None;

@@ -112,16 +112,15 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
         cost: turn.cost,
         is_final: turn.is_final,
     };
-    let mut ends = match needs_tail {
-        true => checkpoints(&save, stored),
-        false => Vec::from_iter((prompt_end % BLOCK_TOKENS > tolerance).then_some(prompt_end)),
+    let mut ends = if needs_tail {
+        checkpoints(&save, stored)
+    } else {
+        Vec::from_iter((prompt_end % BLOCK_TOKENS > tolerance).then_some(prompt_end))
     };
     // A model without recurrent states or sliding windows can resume from any full block. If only a few tokens follow
     // the last full block, skip them instead of writing a tail file.
-    let last = match needs_tail || end % BLOCK_TOKENS > tolerance {
-        true => end,
-        false => end / BLOCK_TOKENS * BLOCK_TOKENS,
-    };
+    let last =
+        if needs_tail || end % BLOCK_TOKENS > tolerance { end } else { end / BLOCK_TOKENS * BLOCK_TOKENS };
     ends.retain(|at| (BLOCK_TOKENS..last).contains(at) && !stored.has_tail_for(*at));
     ends.push(last);
     ends.sort_unstable();

@@ -69,7 +69,7 @@ fn a_stage_stops_at_its_limit_and_never_emits() {
         let steps = run(&mut scheduler, 100);
         assert!(steps.iter().all(|step| !step.rows[0].emits));
         assert_eq!(scheduler.stage_progress(1), Some(limit.min(TOKENS)));
-        Vec::from_iter(steps.iter().map(|step| step.rows[0].len))
+        steps.iter().map(|step| step.rows[0].len).collect::<Vec<_>>()
     };
     assert!(lengths(0).is_empty());
     assert_eq!(lengths(1023), [MAX_STAGE_CHUNK, 511]);

@@ -85,9 +85,10 @@ fn exported_packings(json: &Value) -> Value {
 fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let (own, raw) = (fields.own::<Own>()?, fields.raw);
     let is_sliding = layers::of_layers(raw, "sliding_attention", 1)?;
-    let usual = match raw.use_sliding_window.unwrap_or(true) && raw.sliding_window.is_some() {
-        true => fields.decoder_with_listed_windows()?,
-        false => fields.decoder()?,
+    let usual = if raw.use_sliding_window.unwrap_or(true) && raw.sliding_window.is_some() {
+        fields.decoder_with_listed_windows()?
+    } else {
+        fields.decoder()?
     };
     let rope = RopeConfig::of_whole_heads(fields.rope(), &usual)?;
     // Without the list, transformers rotates only sliding layers, and mlx-vlm all.

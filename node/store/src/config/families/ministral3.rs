@@ -16,9 +16,10 @@ pub(super) const FAMILY: Family = Family {
 
 fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
     let mut layer_types = fields.raw.layer_types.iter().flatten();
-    let usual = match layer_types.any(|kind| kind == "sliding_attention") {
-        true => fields.decoder_with_windows()?,
-        false => fields.decoder_of_attention()?,
+    let usual = if layer_types.any(|kind| kind == "sliding_attention") {
+        fields.decoder_with_windows()?
+    } else {
+        fields.decoder_of_attention()?
     };
     Ok(DecoderConfig { long_scores: long_scores(fields.rope()), ..usual })
 }

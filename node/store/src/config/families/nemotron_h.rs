@@ -125,10 +125,7 @@ fn resolve(fields: &Fields<'_>) -> Result<DecoderConfig, ConfigError> {
         has_single_blocks: true,
         attention: AttentionConfig::without_rope(&usual),
         activation: Activation::Relu2,
-        experts: match blocks.contains(&Block::Experts) {
-            true => Some(experts(fields, &keys, &blocks)?),
-            false => None,
-        },
+        experts: if blocks.contains(&Block::Experts) { Some(experts(fields, &keys, &blocks)?) } else { None },
         ..usual
     })
 }
@@ -175,9 +172,12 @@ fn mamba(keys: &Keys, limits: &Value) -> Result<MambaConfig, String> {
 
 /// `time_step_min` and `time_step_max` are no limits: they only initialise weights.
 fn time_step_limits(limits: &Value) -> Option<[f32; 2]> {
-    let limit = |value: &Value| match value.is_null() || value["__float__"] == "Infinity" {
-        true => Some(f32::INFINITY),
-        false => value.as_f64().map(|limit| limit as f32),
+    let limit = |value: &Value| {
+        if value.is_null() || value["__float__"] == "Infinity" {
+            Some(f32::INFINITY)
+        } else {
+            value.as_f64().map(|limit| limit as f32)
+        }
     };
     if limits.is_null() {
         return Some([0.0, f32::INFINITY]);

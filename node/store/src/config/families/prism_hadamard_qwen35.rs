@@ -99,10 +99,7 @@ fn blocks(modules: Vec<Module>, config: &DecoderConfig) -> Result<BTreeMap<Strin
             return Err(format!("modules lists `{path}` twice"));
         }
     }
-    match blocks.is_empty() {
-        true => Err("modules is empty".to_owned()),
-        false => Ok(blocks),
-    }
+    if blocks.is_empty() { Err("modules is empty".to_owned()) } else { Ok(blocks) }
 }
 
 /// `None` unless the model has a linear layer or an embedding at this path.

@@ -165,9 +165,10 @@ fn ngrams(own: &Own, fields: &Fields<'_>, decoder: &DecoderConfig) -> Result<Opt
         head_rows: own.ngram_vocab_size_base.into(),
         row_multiple: own.make_ngram_vocab_size_divisible_by.max(1).into(),
     };
-    match ngrams.width.is_multiple_of(ngrams.heads()) {
-        true => Ok(Some(ngrams)),
-        false => Err(format!("ple_embed_dim is not a multiple of the {} heads of n-grams", ngrams.heads())),
+    if ngrams.width.is_multiple_of(ngrams.heads()) {
+        Ok(Some(ngrams))
+    } else {
+        Err(format!("ple_embed_dim is not a multiple of the {} heads of n-grams", ngrams.heads()))
     }
 }
 

@@ -25,9 +25,10 @@ pub(super) const NAMES: EncoderNames = EncoderNames {
 };
 
 pub(super) fn resolve(json: &Value) -> Result<(DecoderConfig, BidirectionalConfig), ConfigError> {
-    let first_position = match json["model_type"] == "bert" {
-        true => 0,
-        false => fields::count(json, "pad_token_id")?.unwrap_or(1).saturating_add(1),
+    let first_position = if json["model_type"] == "bert" {
+        0
+    } else {
+        fields::count(json, "pad_token_id")?.unwrap_or(1).saturating_add(1)
     };
     if first_position > 1024 {
         return Err("pad_token_id is out of range".into());

@@ -53,9 +53,10 @@ pub(super) fn positive(json: &Value, keys: &[&str], default: f64) -> Result<f64,
 
 pub(super) fn token_types(json: &Value, least: u32) -> Result<u32, String> {
     let types = count(json, "type_vocab_size")?.unwrap_or(2);
-    match (least..=1024).contains(&types) {
-        true => Ok(types),
-        false => Err(format!("type_vocab_size is {types}, expected {least} to 1024")),
+    if (least..=1024).contains(&types) {
+        Ok(types)
+    } else {
+        Err(format!("type_vocab_size is {types}, expected {least} to 1024"))
     }
 }
 

@@ -86,9 +86,7 @@ fn layer_types(json: &Value) -> Result<Value, String> {
     }
     let every = fields::count(json, "global_attn_every_n_layers")?.unwrap_or(3);
     let layers = fields::count(json, "num_hidden_layers")?.unwrap_or(0).min(1024);
-    let of_layer = |layer: u32| match layer.is_multiple_of(every) {
-        true => "full_attention",
-        false => "sliding_attention",
-    };
+    let of_layer =
+        |layer: u32| if layer.is_multiple_of(every) { "full_attention" } else { "sliding_attention" };
     Ok((0..layers).map(of_layer).collect())
 }

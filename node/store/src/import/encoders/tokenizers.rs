@@ -85,10 +85,7 @@ fn unigram(gguf: &Gguf, tokens: &Tokens<'_>) -> Result<Value, String> {
     if gguf.number("tokenizer.ggml.remove_extra_whitespaces") != Some(0.0) {
         normalizers.push(json!({ "type": "Replace", "pattern": { "Regex": " {2,}" }, "content": " " }));
     }
-    let scheme = match gguf.number("tokenizer.ggml.add_space_prefix") == Some(0.0) {
-        true => "never",
-        false => "always",
-    };
+    let scheme = if gguf.number("tokenizer.ggml.add_space_prefix") == Some(0.0) { "never" } else { "always" };
     let spaces =
         json!({ "type": "Metaspace", "replacement": SPACE, "prepend_scheme": scheme, "split": true });
     let vocab: Vec<(&String, &f64)> = tokens.texts.iter().zip(scores).collect();
@@ -131,9 +128,8 @@ fn base64(bytes: &[f64]) -> String {
             *byte = *number as i32 as u8;
         }
         let word = u32::from_be_bytes(word) as usize;
-        text.extend((0..4).map(|nth| match nth <= group.len() {
-            true => char::from(BASE64[(word >> (18 - 6 * nth)) & 63]),
-            false => '=',
+        text.extend((0..4).map(|nth| {
+            if nth <= group.len() { char::from(BASE64[(word >> (18 - 6 * nth)) & 63]) } else { '=' }
         }));
     }
     text

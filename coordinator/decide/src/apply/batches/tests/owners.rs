@@ -51,8 +51,8 @@ fn retire(state: &ClusterState, number: u64) -> Command {
 /// The numbers of the jobs that a caller sees, which are those of its files too.
 #[track_caller]
 fn seen(state: &ClusterState, caller: BatchOwner) -> Vec<u128> {
-    let jobs = Vec::from_iter(state.jobs_for(caller).iter().map(|(id, _)| id.bits()));
-    let files = Vec::from_iter(state.files_for(caller, NOW_S).iter().map(|(id, _)| id.bits()));
+    let jobs: Vec<_> = state.jobs_for(caller).iter().map(|(id, _)| id.bits()).collect();
+    let files: Vec<_> = state.files_for(caller, NOW_S).iter().map(|(id, _)| id.bits()).collect();
     assert_eq!(jobs, files);
     jobs
 }
@@ -136,7 +136,7 @@ fn refused_retirement_changes_nothing() {
 fn removal_of_0_3_0_still_deletes_and_needs_no_new_version() {
     let mut state = two_machines();
     done(&mut state, &Command::RemoveCoordinator(2));
-    assert_eq!(Vec::from_iter(state.batches.jobs.keys()), [&JOB]);
+    assert_eq!(state.batches.jobs.keys().collect::<Vec<_>>(), [&JOB]);
     assert_eq!(state.since(), 17);
 }
 

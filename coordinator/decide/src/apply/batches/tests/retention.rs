@@ -11,7 +11,7 @@ fn a_running_job_keeps_the_blob_of_its_deleted_input_file() {
     commit(&mut state, &BatchCommand::AddFile(file(OWNER, 1)));
     commit(&mut state, &from_file(1));
     commit(&mut state, &BatchCommand::DeleteFile(INPUT));
-    assert_eq!(Vec::from_iter(state.batches.blobs()), [&blob(1)]);
+    assert_eq!(state.batches.blobs().collect::<Vec<_>>(), [&blob(1)]);
     assert_refused(&mut state, &from_file(2), "was deleted");
 }
 

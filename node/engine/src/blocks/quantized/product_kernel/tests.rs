@@ -131,9 +131,10 @@ struct FewThreads(Rc<dyn Launcher>);
 
 impl Launcher for FewThreads {
     fn apply(&self, launch: &Launch<'_>) -> Result<Vec<Array>, Exception> {
-        match launch.constants.contains(&(c"ROW_TILES", 2)) {
-            true => Err(Exception::custom("too many threads")),
-            false => self.0.apply(launch),
+        if launch.constants.contains(&(c"ROW_TILES", 2)) {
+            Err(Exception::custom("too many threads"))
+        } else {
+            self.0.apply(launch)
         }
     }
 }

@@ -35,10 +35,8 @@ impl Case {
         let mut decoder =
             crate::models::loader::load(&ModelFolder::open(&tiny_path(tiny)).unwrap(), &backend).unwrap();
         edit(&mut decoder);
-        let token = |index: u32| match IMAGE.contains(&index) {
-            true => IMAGE_ID_BIT | index,
-            false => index * index % 95,
-        };
+        let token =
+            |index: u32| if IMAGE.contains(&index) { IMAGE_ID_BIT | index } else { index * index % 95 };
         let prompt: Vec<u32> = (0..PROMPT_TOKENS).map(token).collect();
         let image = PromptImage {
             start: IMAGE.start,
@@ -48,9 +46,10 @@ impl Case {
             file: Arc::from(Vec::new()),
         };
         let spec = VisionSpec {
-            family: match decoder.config.is_gemma {
-                true => VisionFamily::Gemma3 { side: 160, tokens: 25 },
-                false => VisionFamily::Qwen { cell: 32 },
+            family: if decoder.config.is_gemma {
+                VisionFamily::Gemma3 { side: 160, tokens: 25 }
+            } else {
+                VisionFamily::Qwen { cell: 32 }
             },
             image_token: 0,
         };

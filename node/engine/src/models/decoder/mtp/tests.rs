@@ -177,7 +177,7 @@ fn lean_drafts_have_the_logits_of_the_whole_layer_at_the_kept_ids() {
 
         let by_draft = whole.chunks(LARGE_VOCAB as usize);
         let kept = by_draft.flat_map(|whole| vocabulary.tokens().map(|token| (token, whole[token as usize])));
-        let kept = Vec::from_iter(kept);
+        let kept: Vec<_> = kept.collect();
         assert_eq!(lean.len(), kept.len(), "{tiny}");
         for (lean, (token, whole)) in lean.into_iter().zip(kept) {
             assert!(

@@ -39,7 +39,7 @@ impl Instance {
             source,
             definitions,
             inputs: inputs.collect(),
-            outputs: Vec::from_iter(launch.outputs.iter().map(|(_, dtype)| metal_type(*dtype).0)),
+            outputs: launch.outputs.iter().map(|(_, dtype)| metal_type(*dtype).0).collect::<Vec<_>>(),
         }
     }
 
@@ -50,9 +50,10 @@ impl Instance {
         let mut command = Command::new(installed_clang());
         let output = command.args(FLAGS.split_whitespace()).arg(file.path()).output();
         let output = output.unwrap_or_else(|error| panic!("cannot run clang: {error}"));
-        match output.status.success() {
-            true => Ok(()),
-            false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&output.stderr).into_owned())
         }
     }
 

@@ -47,9 +47,10 @@ impl Buffer {
         };
         // On a CPU, MLX's allocations begin after a header, so they are measured against a new one.
         let allocation = Array::from_slice(&[0_u8; VECTOR_BYTES], &[VECTOR_BYTES as i32]);
-        let offset = match bytes.is_empty() {
-            true => 0,
-            false => data_address(array).wrapping_sub(data_address(&allocation)) % VECTOR_BYTES,
+        let offset = if bytes.is_empty() {
+            0
+        } else {
+            data_address(array).wrapping_sub(data_address(&allocation)) % VECTOR_BYTES
         };
         Ok(Self {
             name,

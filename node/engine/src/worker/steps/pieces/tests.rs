@@ -23,7 +23,7 @@ fn logits(decoder: &Decoder, attention_part: Option<u32>, parts_share_keys: bool
     let (slab, capacity) = (SlabId::Own(0), 1536);
     let mut kv = decoder.new_slabs();
     kv.apply(KvOp::Resize { slab, rows: 1, capacity }).unwrap();
-    let (prompt, mut last) = (Vec::from_iter((0..1409).map(|nth| nth * nth % 1009 % 90)), None);
+    let (prompt, mut last) = ((0..1409).map(|nth| nth * nth % 1009 % 90).collect::<Vec<_>>(), None);
     for tokens in [0..600, 600..1200, 1200..1409] {
         let feed = Feed {
             slot: KvSlot { slab, capacity, row: 0 },

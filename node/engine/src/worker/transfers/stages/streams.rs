@@ -111,9 +111,10 @@ impl Streams {
         let next_tail = target.extents.iter().find(|extent| extent.is_tail);
         let (end, stop) = (target.end, next_tail.map_or(target.end, |tail| tail.end));
         self.receive(work, computed, end)?;
-        let (has_sent_output, room) = match work.is_last() {
-            true => (true, end),
-            false => (self.send(work, end)?, self.sent + MAX_WAITING_TOKENS),
+        let (has_sent_output, room) = if work.is_last() {
+            (true, end)
+        } else {
+            (self.send(work, end)?, self.sent + MAX_WAITING_TOKENS)
         };
         let is_done = has_sent_kv && has_sent_output;
         Ok((!is_done).then_some(stop.min(work.arrived()).min(room)))

@@ -179,7 +179,7 @@ fn every_chip_checks_both_kernels() {
         let folder = tempfile::tempdir().unwrap();
         start_on(refusing_kernels(generation), TINY, folder.path());
         let checked = record(folder.path()).verdicts.into_keys();
-        assert_eq!(Vec::from_iter(checked), FastPath::KERNELS, "M{generation}");
+        assert_eq!(checked.collect::<Vec<_>>(), FastPath::KERNELS, "M{generation}");
     }
 }
 

@@ -38,7 +38,7 @@ struct Disk {
 
 impl Disk {
     fn save(&mut self, plan: &SavePlan, cost: RowCost) {
-        let due = plan.due_tails(&Vec::from_iter(self.tails.iter().copied()));
+        let due = plan.due_tails(&self.tails.iter().copied().collect::<Vec<_>>());
         let blocks = due.iter().copied().fold(plan.prompt_end, u32::max) / BLOCK_TOKENS;
         self.written += u64::from(blocks.saturating_sub(self.blocks) * BLOCK_TOKENS) * cost.token;
         self.blocks = self.blocks.max(blocks);
