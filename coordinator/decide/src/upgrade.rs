@@ -217,9 +217,9 @@ mod tests {
 
             let is_released = released.split(' ').any(|name| name == field);
             for since in [Command::SetSampling(revision).since(), state.since()] {
-                let is_new = since > 22 && since <= pomona_wire::stored::VERSION;
+                assert!(since <= pomona_wire::stored::VERSION);
                 assert!(
-                    if is_released { since == 15 } else { is_new },
+                    if is_released { since == 15 } else { since > 22 },
                     "give `{field}` a new stored version in `sampling_field_since`"
                 );
             }
