@@ -13,8 +13,9 @@ use super::KvCache;
 use super::eviction::Reclaim;
 use crate::kv_pool::{KvOp, RowId, SlabId};
 
-/// Maximum number of rows in a group's slab. Kept small so that a whole group can be added to a step of higher-priority
-/// requests, and so that resizing the slab copies little when a row joins or leaves.
+/// Maximum number of rows in a group's slab. At most `GUARANTEED_BATCH_SLOTS` batch-class sequences may join a step of
+/// a more urgent class, and a group joins whole or not at all, so a larger group could never join. A small slab is
+/// also cheap to resize when a row is added or removed.
 const MAX_GROUP_ROWS: u32 = GUARANTEED_BATCH_SLOTS;
 
 impl KvCache {

@@ -40,9 +40,9 @@ const TOWER_SLICES_PER_STEP: u32 = 16;
 pub(crate) struct Turns {
     /// The run time that each tier has earned, in percent of a turn.
     credit: [u32; Tier::COUNT],
-    /// Number of consecutive times that an interactive prefill has run ahead of a due tier. `passed_model` counts the
-    /// same for models.
+    /// Number of consecutive times that a due tier had to wait because an interactive prefill ran first.
     passed_tier: u32,
+    /// Number of consecutive times that the next model in round-robin order had to wait for such a prefill.
     passed_model: u32,
     /// The step number at which each model last ran in each tier, for round-robin order.
     last_run: BTreeMap<(Tier, ModelName), u64>,

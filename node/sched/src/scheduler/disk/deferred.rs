@@ -118,7 +118,8 @@ impl Scheduler {
         self.saves.deferred.retain(|one| one.plan != *plan);
     }
 
-    /// Whether another conversation than that of `prompt` may have tails that exist only in memory.
+    /// Whether some tails may still have to be written to disk: a released save may be unfinished, or a save is still
+    /// deferred. Ignores deferred saves of conversations that `prompt` or a running request continues.
     pub(super) fn has_unsaved_tails(&self, prompt: Prompt<'_>) -> bool {
         let is_other = |one: &Deferred| !one.plan.is_continued_by(prompt) && !one.is_running(self);
         self.saves.has_released || self.saves.deferred.iter().any(is_other)
