@@ -160,7 +160,7 @@ async fn a_blob_has_one_copy_until_a_second_machine_can_take_it() {
     let first = cluster.add_file(1, cluster.commit(b"alone").await.unwrap()).await;
     assert_eq!(copies(first), (Some(1), false));
     cluster.admit(1, "mini", MachineRole::Rack).await;
-    cluster.admit(2, "air", MachineRole::Laptop).await;
+    cluster.admit(2, "studio", MachineRole::Rack).await;
 
     let _full = cluster.connect(1, |_| Some(0)).await;
     let pending = cluster.commit(b"upload").await.unwrap();
@@ -168,12 +168,12 @@ async fn a_blob_has_one_copy_until_a_second_machine_can_take_it() {
     let second = cluster.add_file(2, pending).await;
     assert_eq!((copies(second), cluster.files()), ((Some(1), true), [2, 0, 0]));
 
-    let awake = cluster.connect(2, |_| None).await;
+    let second_machine = cluster.connect(2, |_| None).await;
     let mut upkeep = Upkeep::default();
     assert!(!upkeep.round(&cluster.blobs).await.unwrap());
     upkeep.round(&cluster.blobs).await.unwrap();
     assert_eq!(cluster.files(), [2, 0, 2]);
-    drop(awake);
+    drop(second_machine);
     upkeep.round(&cluster.blobs).await.unwrap();
     assert_eq!([first, second].map(copies), [(Some(2), true); 2]);
     cluster.blobs.replica.stop().await;
