@@ -217,9 +217,9 @@ mod tests {
 
             let is_released = released.split(' ').any(|name| name == field);
             for since in [Command::SetSampling(revision).since(), state.since()] {
-                assert!(since <= pomona_wire::stored::VERSION);
+                let is_right = if is_released { since == 15 } else { since > 22 };
                 assert!(
-                    if is_released { since == 15 } else { since > 22 },
+                    is_right && since <= pomona_wire::stored::VERSION,
                     "give `{field}` a new stored version in `sampling_field_since`"
                 );
             }
