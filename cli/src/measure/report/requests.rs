@@ -108,7 +108,7 @@ fn parse_time<Zone: TimeZone>(text: &str, now: &DateTime<Zone>) -> anyhow::Resul
 fn document(found: &FoundRequests) -> Document {
     let reasons = found.incomplete.iter().map(|why| vec![("reason", text(why))]);
     Document {
-        title: "Requests".to_owned(),
+        title: "Past requests".to_owned(),
         summary: format!(
             "{}, by their arrival in this machine's time zone.",
             counted(found.requests.len(), "request")
