@@ -22,7 +22,7 @@ pub(crate) const ROUTES: &[Route] = &[LIST.route, REMOVE.route, COPY_USAGE.route
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UsageCopy {
-    /// Those of this call.
+    /// Number of records that this call has copied.
     pub records: u64,
     /// Whether a further call would copy more.
     pub has_more: bool,

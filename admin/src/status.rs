@@ -81,7 +81,7 @@ pub struct BusiestCaller {
     pub key: Option<String>,
     /// For a caller without a key: the machine of the endpoint that it calls.
     pub machine: Option<String>,
-    /// Its running and waiting requests, at the machines that refuse.
+    /// The caller's running and waiting requests, at the machines that refuse.
     pub requests: usize,
 }
 

@@ -76,7 +76,7 @@ pub(crate) struct SessionContext {
     pub(crate) saved: SavedInstructions,
     pub(crate) keys: Keys,
     pub(crate) dialler: Dialler,
-    /// Has the disk cache erased.
+    /// Cancelling this token erases the disk cache.
     pub(crate) revocation: tokio_util::sync::CancellationToken,
 }
 

@@ -127,7 +127,7 @@ pub(crate) struct Services {
     ingress_stats: Arc<IngressStats>,
     /// Ends the tasks that write to the state folder, before the end of a lease deletes it.
     stop_writers: CancellationToken,
-    /// Has the disk cache erased.
+    /// Cancelling this token erases the disk cache.
     revocation: CancellationToken,
 }
 

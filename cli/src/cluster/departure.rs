@@ -88,7 +88,7 @@ impl Access {
         let theirs = || self.changes.iter().filter(is_theirs);
         let mut items = Vec::new();
 
-        // An operator who has set a secret has seen it. The one before still works during a grace period.
+        // An operator who has set a secret has seen it. The previous secret still works during a grace period.
         for key in &self.keys {
             let sets_secret = |change: &&AuditRecord| {
                 matches!(change.action.as_str(), "key.create" | "key.rotate")

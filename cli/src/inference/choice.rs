@@ -140,7 +140,8 @@ pub(super) fn choose(
     best.context("no chat model is available: download one with `pomona pull OWNER/MODEL`")
 }
 
-/// The chat models, best first: that of the alias `default` if it can answer. Any other alias has no record, so it comes after its model.
+/// The chat models, best first: that of the alias `default` if it can answer.
+/// Any other alias has no record, so it comes after its model.
 fn ranked(mut models: Vec<ModelEntry>, facts: &Facts, tool: Tool) -> Vec<ModelEntry> {
     models.retain(|model| is_chat_model(&model.id, model.task));
     let alias = models.iter().find(|model| model.id == DEFAULT_ALIAS);

@@ -51,8 +51,8 @@ pub fn count_by_caller(callers: impl IntoIterator<Item = CallerId>) -> BTreeMap<
     counts
 }
 
-/// Chooses the entry that a full queue refuses instead of a `new` one: the latest of the caller who has most in it.
-/// `waiting` is in the order of arrival.
+/// Chooses the entry that a full queue refuses instead of a `new` one: the latest entry of the caller with the most
+/// entries. `waiting` is in the order of arrival.
 pub fn displaced_entry<T: Copy>(waiting: &[(T, QueueClaim)], new: QueueClaim) -> Option<T> {
     let counts = count_by_caller(waiting.iter().map(|(_, claim)| claim.caller));
     let own = counts.get(&new.caller).copied().unwrap_or(0);
@@ -67,7 +67,7 @@ pub fn displaced_entry<T: Copy>(waiting: &[(T, QueueClaim)], new: QueueClaim) ->
 }
 
 /// Counts the requests under a limit that cannot take any back. At the limit, it still admits a caller up to an equal
-/// share, so a caller who is alone gets all of it, and locks nobody out.
+/// share, so a single caller can use the whole limit without blocking other callers.
 #[derive(Debug)]
 pub struct SharedLimit {
     limit: usize,

@@ -26,7 +26,7 @@ pub struct RequestQuery {
     pub until_s: Option<u64>,
     /// The name of its key, or of the machine that sent it without one.
     pub from: Option<String>,
-    /// Its id, or the beginning of that.
+    /// The request's id, or a prefix of the id.
     pub request: Option<String>,
 }
 

@@ -18,7 +18,7 @@ pub(crate) struct EndpointOffer {
     pub(crate) trust: Trust,
     /// Whether a new coordinator opens its own endpoint in the same way.
     pub(crate) is_passed_on: bool,
-    /// Sentences for an operator who invites to it.
+    /// Notes that are printed with an invitation to this endpoint.
     pub(crate) notes: Vec<String>,
 }
 
@@ -35,7 +35,7 @@ pub(crate) enum Trust {
 /// Another coordinator's latest answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PeerOffer {
-    /// It runs 0.7.0 or older, and does not know the call.
+    /// The coordinator runs 0.7.0 or older, and does not know the call.
     Older,
     Known(EndpointOffer),
 }

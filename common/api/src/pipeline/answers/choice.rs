@@ -40,7 +40,7 @@ pub(crate) enum AtEndToken {
 pub(crate) struct PendingGeneration {
     /// `None` for the generation of the answer's own plan.
     pub(crate) rest: Option<Request>,
-    /// The latest one for lack of slots.
+    /// The latest refusal for lack of slots.
     pub(crate) refusal: Option<Failure>,
 }
 
