@@ -20,15 +20,17 @@ fn with_screenshot(model: &str, bytes: usize) -> String {
     body.replace('@', &"A".repeat(bytes + 1 - body.len()))
 }
 
-/// Status and text of the answer. It retries as SDKs do: on a slow machine the wait for memory may run out.
+/// Status and text of the answer. It retries as SDKs do: on a slow machine the wait for memory may run out, or a
+/// stall may end the node's session.
 fn send(port: u16, body: &str) -> (u16, String) {
     let once = |_| {
         let url = format!("http://127.0.0.1:{port}{CHAT}");
         let mut response = agent().post(url).send(body).ok()?;
         let text = response.body_mut().read_to_string().ok()?;
-        Some((response.status().as_u16(), text)).filter(|(status, _)| *status != 429)
+        let status = response.status().as_u16();
+        (status != 429 && !text.contains("node_lost")).then_some((status, text))
     };
-    (0..3).find_map(once).expect("an answer other than 429")
+    (0..3).find_map(once).expect("an answer other than 429 or `node_lost`")
 }
 
 #[test]

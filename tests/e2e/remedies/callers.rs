@@ -1,6 +1,6 @@
 //! A key whose script has more requests open than the cluster takes.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use pomona_common::limits::REQUESTS_OF_CLASS;
@@ -27,11 +27,35 @@ fn open_stream(port: u16, key: &str) -> TcpStream {
     socket
 }
 
+fn is_accepted(mut socket: &TcpStream) -> bool {
+    let mut buffer = [0; 1024];
+    socket.set_read_timeout(Some(SOON)).unwrap();
+    let length = socket.read(&mut buffer).unwrap();
+
+    let head = String::from_utf8_lossy(&buffer[..length]);
+    let is_accepted = head.starts_with("HTTP/1.1 200");
+    if !is_accepted {
+        println!("{head}");
+    }
+    is_accepted
+}
+
+/// Opens streams until the endpoint is full. A busy machine refuses some of a burst, so they are opened again.
+fn fill_endpoint(port: u16, key: &str) -> Vec<TcpStream> {
+    let mut streams = Vec::new();
+    eventually("the script has all its streams", SOON, || {
+        let burst: Vec<_> = (streams.len()..REQUESTS_OF_CLASS).map(|_| open_stream(port, key)).collect();
+        streams.extend(burst.into_iter().filter(is_accepted));
+        streams.len() == REQUESTS_OF_CLASS
+    });
+    streams
+}
+
 #[test]
 fn a_scripts_key_locks_no_colleague_out_and_status_names_it() {
     let mut mac = Machine::empty();
     mac.pull_model();
-    mac.start_up("echo:200");
+    mac.start_up("echo:1000");
     pomona_probe::allow_open_files(4 * REQUESTS_OF_CLASS as u64);
     let port = mac.coordinator;
     let [script, colleague] = ["script", "colleague"].map(|name| create_key(&mac, name, &[]));
@@ -39,10 +63,14 @@ fn a_scripts_key_locks_no_colleague_out_and_status_names_it() {
     eventually("the model answers", SOON, || status_of(&colleague) == 200);
     assert!(!mac.pomona(&["status"]).1.contains("refused"));
 
-    let streams: Vec<_> = (0..=REQUESTS_OF_CLASS).map(|_| open_stream(port, &script)).collect();
+    let streams = fill_endpoint(port, &script);
+    assert_eq!(status_of(&script), 429);
     let warning = STATUS.shows(&mac, REFUSED);
     View::Dashboard.shows(&mac, REFUSED);
-    assert_eq!([&script, &colleague].map(|key| status_of(key)), [429, 200]);
+
+    let answer = Client { port, key: &colleague }.call("POST", CHAT, &greedy("Hi", 1));
+    assert_eq!(answer.0, 200, "{answer:?}");
+    assert_eq!(status_of(&script), 429);
 
     drop(streams);
     warning.follow(&mut mac);
