@@ -6,7 +6,7 @@ import re
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import models
@@ -45,6 +45,7 @@ class Machine:
     role: str
     mac: Mac
     stored: dict[str, Writer]
+    variables: dict[str, str] = field(default_factory=dict)
 
 
 def minis(rack: int, rented: int, writer: Writer) -> list[Machine]:
@@ -74,9 +75,10 @@ class Fleet:
             "NULL_METAL_LOG": "/dev/null",
             "PACE_SPEED": str(self._pace),
             "PACE_LOG": str(folder / "pace"),
+            "PACE_FREE": str(folder / "free"),
         }
 
-        node = self.nodes[name] = Node(self._product, machine.mac, folder, ports, variables)
+        node = self.nodes[name] = Node(self._product, machine.mac, folder, ports, variables | machine.variables)
         self._stack.callback(node.kill)
         node.sense(has_battery=machine.role == "laptop")
         return name, node
@@ -128,6 +130,15 @@ def work_s(node: Node, began: float, ended: float) -> float:
         return max((work for wall, work in marks if wall <= moment), default=0.0)
 
     return until(ended) - until(began)
+
+
+@contextlib.contextmanager
+def unpaced(node: Node) -> Iterator[None]:
+    """Lets a node's modelled time pass as fast as the host computes."""
+    path = node.folder / "free"
+    path.touch()
+    yield
+    path.unlink()
 
 
 @contextlib.contextmanager

@@ -8,11 +8,12 @@ import traceback
 from pathlib import Path
 
 import recovery
+import team_day
 import throughput
 from node import Product
 from simulator import Libraries
 
-CASES = {"cluster": throughput.cases, "recovery": recovery.cases}
+CASES = {"cluster": lambda product: throughput.cases(product) | team_day.cases(product), "recovery": recovery.cases}
 
 
 def main() -> None:

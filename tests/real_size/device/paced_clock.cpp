@@ -1,5 +1,6 @@
 // Holds the simulated device's clock to the wall's, so that several simulated Macs can work side by side. A modelled
 // second takes 1 / PACE_SPEED real ones. PACE_LOG gets the wall's time and the seconds of work so far, many times a second.
+// While the file PACE_FREE exists, modelled time passes as fast as the host computes.
 #define advance_clock advance_modelled_clock
 #include "clock.cpp"
 #undef advance_clock
@@ -10,12 +11,14 @@ void advance_clock(double seconds) {
   constexpr double LOG_INTERVAL_S = 0.05;
   static const double speed = atof(getenv("PACE_SPEED"));
   static FILE* const log = fopen(getenv("PACE_LOG"), "a");
+  static const char* const free_path = getenv("PACE_FREE");
   static long due_ns = 0;
   static double work_s = 0, logged_s = 0;
 
   advance_modelled_clock(seconds);
   work_s += seconds / speed;
-  due_ns = std::max(due_ns, real_ns() - SLACK_NS) + static_cast<long>(seconds / speed * SECOND_NS);
+  const bool is_free = access(free_path, F_OK) == 0;
+  due_ns = is_free ? real_ns() : std::max(due_ns, real_ns() - SLACK_NS) + static_cast<long>(seconds / speed * SECOND_NS);
   const timespec due = from_ns(due_ns);
   while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &due, nullptr) == EINTR) {}
 

@@ -35,6 +35,16 @@ const COMPARISONS: [(&str, &str, &str, f64); 4] = [
     ("100 lines on Ultra+M4", "100 lines on Ultra", JOB_S, 1.1),
 ];
 
+/// The cases of `tests/real_size/team_day.py` in which people work beside a job.
+const DAYS: [&str; 4] =
+    ["day of the 9B", "day of the 9B with drafts", "day of the 27B", "day of the 35B-A3B"];
+/// A figure of those cases, and the limit of its value beside the job over that on the idle Mac.
+const BESIDE_OVER_IDLE: [(&str, Bound); 3] = [
+    ("decoding, tok/s", Bound::AtLeast(0.75)),
+    ("agents' first token, s", Bound::AtMost(1.15)),
+    ("editor's first token, s", Bound::AtMost(1.15)),
+];
+
 pub(super) fn throughput(programs: &Path) -> anyhow::Result<(Value, Value)> {
     // HAProxy has no `--version`, by which other programs are found.
     if Command::new("haproxy").arg("-v").output().is_err() {
@@ -110,7 +120,26 @@ fn throughput_figures(cases: &Value) -> Results {
     ] {
         results.group(case).check(name, figure(case, name), bound);
     }
+
+    add_day_figures(&mut results, figure);
     results
+}
+
+fn add_day_figures(results: &mut Results, figure: impl Fn(&str, &str) -> f64) {
+    for day in DAYS {
+        let mut group = results.group(day);
+        for (name, bound) in BESIDE_OVER_IDLE {
+            let ratio = figure(day, &format!("beside: {name}")) / figure(day, &format!("idle: {name}"));
+            group.require(&format!("{name} over idle"), ratio, bound);
+        }
+
+        group.set("job's share", figure(day, "job beside people, tok/s") / figure(day, "job alone, tok/s"));
+        group.check("beside: cached", figure(day, "beside: cached"), Bound::AtLeast(0.95));
+        group.check("failed lines", figure(day, "failed lines"), Bound::AtMost(0.0));
+    }
+
+    let case = "day with long lines";
+    results.group(case).check("cached", figure(case, "cached"), Bound::AtLeast(0.95));
 }
 
 #[cfg(test)]
@@ -126,6 +155,7 @@ mod tests {
             "1,000 lines on 4": { JOB_S: 500.0, "HAProxy, s": 250.0 },
             "2,000 lines on Ultra": { JOB_S: 500.0 },
             "2,000 lines on Ultra+M4": { JOB_S: 400.0, "HAProxy, s": 400.0 },
+            "day of the 9B": { "idle: decoding, tok/s": 20.0, "beside: decoding, tok/s": 7.0 },
             "second model": { "error": "timed out" },
         }));
 
@@ -133,6 +163,7 @@ mod tests {
         assert_eq!(results.figures["1,000 lines on 4"]["of the sum"], 0.5);
         assert_eq!(results.figures["2,000 lines on Ultra+M4"]["of the sum (at least 0.95)"], 1.0);
         assert!(is_missed("1,000 lines on 4: over HAProxy is 2.0") && !is_missed("2,000 lines on Ultra+M4"));
+        assert!(is_missed("day of the 9B: decoding, tok/s over idle is 0.35"));
         assert!(is_missed("second model: timed out") && is_missed("second model: Macs at work is NaN"));
     }
 }
