@@ -86,10 +86,10 @@ class Work:
         }
 
 
-def work(node: Node, agents: list[Agent]) -> Work:
+def work(node: Node, agents: list[Agent], rounds: int) -> Work:
     """The agents and the editor take turns without a break, which leaves a job the least time."""
     done = Work()
-    for agent in agents * ROUNDS:
+    for agent in agents * rounds:
         done.turns.append(agent.turn())
         code = [{"role": "user", "content": letters(COMPLETION_PROMPT_TOKENS)}]
         done.completions.append(stream(node, code, COMPLETION_TOKENS, service_tier="priority"))
@@ -109,28 +109,28 @@ def wait_for_lines(node: Node, job: str, count: int) -> None:
     node.wait_until(f"the job has finished {count} lines", are_done)
 
 
-class JobMeter:
-    """Counts a job's generated tokens for each modelled second, from its own creation on."""
+@dataclass(frozen=True)
+class JobReading:
+    """The tokens that a job has generated, by a node's latest report."""
 
-    def __init__(self, node: Node, pace: float) -> None:
-        self._node = node
-        self._pace = pace
-        self._tokens, self._began = self._next_report()
+    tokens: int
+    at: float
 
-    def rate(self) -> float:
-        tokens, ended = self._next_report()
-        return (tokens - self._tokens) / (work_s(self._node, self._began, ended) * self._pace)
-
-    def _next_report(self) -> tuple[int, float]:
-        """A node reports once a second, so only a count that has just changed has a known time."""
-        known = self._reported_tokens()
-        tokens = self._node.wait_until("the job advances", lambda: now if (now := self._reported_tokens()) > known else None)
-        return tokens, time.monotonic()
-
-    def _reported_tokens(self) -> int:
-        with self._node.open("/metrics") as response:
+    @staticmethod
+    def latest(node: Node) -> "JobReading":
+        with node.open("/metrics") as response:
             counts = re.findall(r'^pomona_tokens_total\{.*"batch".*\} (\d+)$', response.read().decode(), re.MULTILINE)
-        return sum(map(int, counts))
+        return JobReading(sum(map(int, counts)), time.monotonic())
+
+    @staticmethod
+    def fresh(node: Node) -> "JobReading":
+        """Waits for the next report, since an unpaced device does much in the time between two."""
+        known = JobReading.latest(node).tokens
+        return node.wait_until("the job advances", lambda: now if (now := JobReading.latest(node)).tokens > known else None)
+
+    def rate_since(self, before: "JobReading", node: Node, pace: float) -> float:
+        """Returns tokens for each modelled second."""
+        return (self.tokens - before.tokens) / (work_s(node, before.at, self.at) * pace)
 
 
 def day(product: Product, machine: Machine, context: int, pace: float) -> Figures:
@@ -138,18 +138,20 @@ def day(product: Product, machine: Machine, context: int, pace: float) -> Figure
         node = fleet.first
         with unpaced(node):
             agents = [Agent(node, context) for _ in range(AGENTS)]
-        idle = work(node, agents)
+        idle = work(node, agents, ROUNDS)
 
         with unpaced(node):
             job = submit(node, chats(2000, 200, 250))
             wait_for_lines(node, job, LINES_BEFORE)
-            meter = JobMeter(node, pace)
+            before = JobReading.fresh(node)
             wait_for_lines(node, job, LINES_AFTER)
-            figures = {"job alone, tok/s": meter.rate()}
+            figures = {"job alone, tok/s": JobReading.fresh(node).rate_since(before, node, pace)}
 
-        meter = JobMeter(node, pace)
-        beside = work(node, agents)
-        figures["job beside people, tok/s"] = meter.rate()
+        # After a round, the reports no longer add tokens from the time in which the job was alone.
+        work(node, agents, 1)
+        before = JobReading.latest(node)
+        beside = work(node, agents, ROUNDS)
+        figures["job beside people, tok/s"] = JobReading.latest(node).rate_since(before, node, pace)
         figures["failed lines"] = node.request(job)["request_counts"]["failed"]
 
     for prefix, done in (("idle", idle), ("beside", beside)):
