@@ -1,4 +1,4 @@
-//! The engine's one thread: commands in, steps, events out.
+//! The engine's main thread: commands in, steps, events out.
 //!
 //! [`Worker`] owns the parts below and decides their order. A part has its own state and borrows what it needs of the
 //! others. Only the worker waits for a queued step outside of a step, since a failure there concerns nearly all parts.
@@ -77,6 +77,8 @@ use vision::Vision;
 
 /// Longest sleep without work, after which expiries are checked again.
 const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
+/// Longest sleep while a load waits for the thread that reads its vocabulary.
+const VOCABULARY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Worker {
     backend: Backend,
@@ -164,6 +166,8 @@ impl Worker {
         let wait = self.transfer_kv(wait)?;
         let wait = if self.has_periodic_canary { self.verify_if_due(wait)? } else { wait };
         let wait = self.tune(wait)?;
+        // Read first: a vocabulary that ended between the two checks would otherwise cost a whole sleep.
+        let wait = if self.loads.await_vocabulary() { wait.min(VOCABULARY_POLL_INTERVAL) } else { wait };
         Ok(if self.has_load_to_do() { Duration::ZERO } else { wait })
     }
 

@@ -66,9 +66,7 @@ impl Engine {
         self.worker.load(model_name(), folder.display().to_string()).unwrap();
         // A load would wait for further steps of the last answer.
         self.worker.steps.rest();
-        while !self.worker.loads.are_done() {
-            self.worker.load_part().unwrap();
-        }
+        self.worker.finish_loads();
         self.events.try_iter().try_for_each(|event| match event {
             EngineEvent::LoadFailed { reason, .. } => Err(reason),
             _ => Ok(()),
@@ -184,4 +182,17 @@ pub(super) fn replace_first(tensor: &Array, number: f32) -> Array {
     let mut numbers = tensor.to_vec_cast::<f32>().unwrap();
     numbers[0] = number;
     Array::from_slice(&numbers, tensor.shape()).as_dtype(tensor.dtype()).unwrap()
+}
+
+impl Worker {
+    pub(super) fn finish_loads(&mut self) {
+        let began = std::time::Instant::now();
+        while !self.loads.are_done() {
+            assert!(began.elapsed().as_secs() < 600, "the load does not end");
+            self.load_part().unwrap();
+            if self.loads.await_vocabulary() {
+                std::thread::sleep(super::VOCABULARY_POLL_INTERVAL);
+            }
+        }
+    }
 }

@@ -1,11 +1,13 @@
 //! Loads models: one part of a load between two steps, so that others keep running. A part is the embedding, a layer or
-//! the head: on a GPU tens of milliseconds, on a CPU, where it is dequantised, up to seconds for a large model.
+//! the head: on a GPU tens of milliseconds, on a CPU, where it is dequantised, up to seconds for a large model. The
+//! vocabulary takes seconds anywhere, so a thread of its own reads it meanwhile.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
+use std::thread::JoinHandle;
 
 use anyhow::Context;
 use pomona_common::protocol::engine::ModelOptions;
@@ -47,7 +49,8 @@ pub(crate) struct Load {
     model: ModelName,
     folder: String,
     begun: Option<ModelLoading>,
-    vocabulary: Option<Result<Vocabulary, GrammarError>>,
+    /// The thread that reads the vocabulary. If the load is dropped, the thread still ends within seconds.
+    vocabulary: Option<JoinHandle<Result<Vocabulary, GrammarError>>>,
     vision: Option<TowerSource>,
     /// Its draft model, which is loaded first.
     draft: Option<DraftLoading>,
@@ -140,6 +143,11 @@ impl Loads {
 
     pub(crate) fn are_done(&self) -> bool {
         self.queue.is_empty()
+    }
+
+    /// Whether the first load has nothing to do until its vocabulary is read.
+    pub(crate) fn await_vocabulary(&self) -> bool {
+        self.queue.front().is_some_and(Load::awaits_vocabulary)
     }
 
     pub(crate) fn set_options(&mut self, model: ModelName, options: ModelOptions) {
@@ -260,13 +268,18 @@ impl Load {
         self.model
     }
 
-    /// Does the first part, which reads the vocabulary and opens the files.
-    pub(crate) fn begin(&mut self, plan: LoadPlan) -> Result<(), LoadError> {
+    fn awaits_vocabulary(&self) -> bool {
+        self.lane.is_some() && self.vocabulary.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
+    /// Does the first part, which opens the files.
+    pub(crate) fn begin(&mut self, plan: LoadPlan) -> anyhow::Result<()> {
         self.draft = plan.draft;
         if plan.folder.encoder.is_none() {
-            let tokenizer = std::fs::read(Path::new(&self.folder).join("tokenizer.json"));
-            let tokenizer = tokenizer.map_err(|error| GrammarError::Tokenizer(error.to_string()));
-            self.vocabulary = Some(tokenizer.and_then(|tokenizer| Vocabulary::new(&tokenizer)));
+            let file = Path::new(&self.folder).join("tokenizer.json");
+            let thread =
+                std::thread::Builder::new().name("vocabulary".into()).spawn(move || read_vocabulary(&file));
+            self.vocabulary = Some(thread.context("cannot start a thread")?);
             let vision = VisionFolder::open(Path::new(&self.folder)).unwrap_or_else(|error| {
                 tracing::warn!(model = %self.model, %error, "the model runs without its vision tower");
                 None
@@ -277,12 +290,15 @@ impl Load {
         Ok(())
     }
 
-    /// Reads the next part of the weights.
+    /// Reads the next part of the weights. Blocks if the load [awaits its vocabulary](Loads::await_vocabulary).
     pub(crate) fn advance(&mut self) -> anyhow::Result<LoadProgress> {
         let Some(begun) = &mut self.begun else {
             return Ok(LoadProgress::NotBegun);
         };
         if let Some(mut lane) = self.lane.take() {
+            if let Some(thread) = self.vocabulary.take() {
+                lane.vocabulary = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            }
             if lane.canary.advance(&mut lane.decoder)?.is_some() {
                 return Ok(LoadProgress::Done(LoadedModel::Decoder(lane)));
             }
@@ -311,10 +327,6 @@ impl Load {
 
     fn take_lane(&mut self, decoder: Decoder, embeds: Option<EncoderConfig>, bytes: u64) -> Lane {
         let draft = self.draft.take().and_then(|draft| draft.model);
-        let vocabulary = self
-            .vocabulary
-            .take()
-            .unwrap_or_else(|| Err(GrammarError::Tokenizer("it was not loaded".to_owned())));
         Lane {
             recovery: Recovery::default(),
             canary: Canary::default(),
@@ -325,12 +337,17 @@ impl Load {
                 None => decoder.has_mtp_head().then_some(Drafter::MtpHead),
             },
             vocab: decoder.config.vocab_size,
-            vocabulary,
+            vocabulary: Err(GrammarError::Tokenizer("it was not loaded".to_owned())),
             vision: self.vision.take(),
             decoder,
             embeds,
         }
     }
+}
+
+fn read_vocabulary(file: &Path) -> Result<Vocabulary, GrammarError> {
+    let tokenizer = std::fs::read(file).map_err(|error| GrammarError::Tokenizer(error.to_string()))?;
+    Vocabulary::new(&tokenizer)
 }
 
 /// Whether a running answer has the memory that a load has reserved. It keeps that until it ends.

@@ -28,9 +28,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Whether a load is pending, and need not wait for the memory of an unloaded model.
+    /// Whether a load is pending, and need not wait for its vocabulary or for the memory of an unloaded model.
     pub(super) fn has_load_to_do(&self) -> bool {
-        !self.loads.are_done() && !self.transfers.saves.has_retired_kv()
+        !self.loads.are_done() && !self.loads.await_vocabulary() && !self.transfers.saves.has_retired_kv()
     }
 
     /// Does the next part of the first load, if there is one and it is its turn.

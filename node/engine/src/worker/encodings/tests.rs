@@ -105,9 +105,8 @@ impl Engine {
 
     fn load(&mut self, model: &str, folder: String) {
         self.worker.load(model.parse().unwrap(), folder).unwrap();
-        for _ in 0..20 {
-            self.worker.load_part().unwrap();
-        }
+        self.worker.steps.rest();
+        self.worker.finish_loads();
         let last = self.events.try_iter().last();
         assert!(matches!(last, Some(EngineEvent::Loaded { .. })), "{}: {last:?}", self.name);
     }

@@ -1,4 +1,4 @@
-//! Models that are loaded with KV in 8 bits.
+//! Loads beside running answers, and models that are loaded with KV in 8 bits.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use pomona_common::{EngineKnobs, Hints, ModelName, Request};
 
 use crate::models::decoder::mtp::fixture::with_head;
 use crate::worker::harness::{
-    Answer, Engine, biased, disk_cache, letters, model_name, request, with_long_context,
+    Answer, Engine, biased, disk_cache, letters, model_name, request, with_long_context, with_tokenizer,
 };
 
 /// The window before this position lies across the end of the rings.
@@ -46,6 +46,39 @@ fn converse(model: &Path, cache: &Path, kv_bits: Option<u8>, speculates: bool, e
 fn largest_difference(a: &Answer, b: &Answer) -> f32 {
     let differences = a.logprobs.iter().zip(&b.logprobs).map(|(a, b)| (a - b).abs());
     differences.max_by(f32::total_cmp).unwrap()
+}
+
+#[test]
+fn other_models_answer_while_a_load_waits_for_its_vocabulary() {
+    let model = with_tokenizer("plain", 10);
+    let second: ModelName = "second".parse().unwrap();
+    let mut engine = Engine::without_model(false, false, None);
+    engine.load(model.path(), options(None)).unwrap();
+    engine.worker.load(second.clone(), model.path().display().to_string()).unwrap();
+    engine.worker.load_part().unwrap();
+
+    // The vocabulary is held back until the test releases it.
+    let (release, released) = std::sync::mpsc::sync_channel::<()>(1);
+    let slot = &mut engine.worker.loads.queue[0].vocabulary;
+    let reader = slot.take().unwrap();
+    *slot = Some(std::thread::spawn(move || {
+        released.recv_timeout(Duration::from_secs(300)).unwrap();
+        reader.join().unwrap()
+    }));
+    (0..100).for_each(|_| engine.worker.load_part().unwrap());
+
+    assert_eq!(
+        engine.worker.take_turn().ok(),
+        Some(crate::worker::VOCABULARY_POLL_INTERVAL),
+        "neither spins nor sleeps"
+    );
+    let answer = engine.run(vec![request(&letters(20), biased(2.0, 1))]).remove(0);
+    assert!(!answer.tokens.is_empty() && !engine.worker.models.contains(&second));
+
+    release.send(()).unwrap();
+    engine.worker.steps.rest();
+    engine.worker.finish_loads();
+    assert!(engine.worker.models.lane(&second).unwrap().vocabulary.is_ok());
 }
 
 #[test]

@@ -326,7 +326,7 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
             let reuse = (answer.reuse.disk_tokens, answer.reuse.peer_tokens);
             assert_eq!(reuse, (from_disk, LONG - from_disk), "{tiny}");
         }
-        (0..100).for_each(|_| source.worker.load_part().unwrap());
+        source.worker.finish_loads();
         assert_eq!(source.worker.models.lanes().count(), 1, "{tiny}");
     }
 }
