@@ -102,6 +102,7 @@ fn framed<M: Message>(kind: u8, message: &M) -> Vec<u8> {
 fn engine_knobs() -> EngineKnobs {
     let mut knobs = EngineKnobs { total_slots: 24, ..EngineKnobs::default() };
     (knobs.interactive.max_slots, knobs.batch.max_slots) = (16, 10);
+    knobs.batch.step_share = 100;
     knobs
 }
 

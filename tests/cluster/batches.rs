@@ -173,7 +173,8 @@ pub(crate) fn on_real_engines(scale: Scale) -> Value {
     let undisturbed = printed(json!(speed));
 
     // A line's prompt costs about as much as the tokens of a measured line, and longer answers do not repeat it.
-    let growth = JOB_TIME.as_secs_f64() * speed.job_lines_per_s / REAL_LINES as f64;
+    let lines_per_s = speed.job_lines_per_s.max(speed.warm_up_lines_per_s);
+    let growth = JOB_TIME.as_secs_f64() * lines_per_s / REAL_LINES as f64;
     let tokens = (f64::from(speed::TOKENS) * (2.0 * growth - 1.0).max(1.0)).ceil() as u32;
     let id = site.submit_and_leave(&input((0..REAL_LINES).map(|index| review(index, tokens))));
     let (output, disturbed) = site.finish_under_kills(&id, REAL_LINES);

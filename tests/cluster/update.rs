@@ -26,6 +26,7 @@ pub(crate) fn run(_: Scale) -> Value {
         let commit = folder.file_name().expect("a name").to_string_lossy().into_owned();
         let mut figures = update_from(&folder);
         figures["mixed_answers"] = crate::mixed::ask_both_ways(&folder).into();
+        crate::mixed::agree_on_knobs(&folder);
         if folder.ends_with(crate::mixed_images::RELEASE) {
             figures["image_answers"] = crate::mixed_images::ask(&folder).into();
         }

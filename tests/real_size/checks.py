@@ -98,7 +98,7 @@ class Plan:
             case("batches: a burst", batches.a_burst_is_batched),
             case("batches: one row's draw", batches.one_row_leaves_the_others_draws_on_the_device),
             case("batches: states of waiting rows", batches.no_step_copies_the_states_of_waiting_rows),
-            case("batches: an editor's steps", batches.an_editors_steps_have_ten_batch_rows),
+            case("batches: an editor's steps", batches.ten_batch_rows_join_few_of_an_editors_steps),
             case("Qwen 4: 80,000 tokens on 32 GB", qwen4.serves_a_long_prompt_without_holding_its_table),
             case("Qwen 4: a step's reads", qwen4.decoding_reads_only_selected_keys_and_the_index),
             case("weights counted once on 24 GB", cases.weights_are_counted_once, 24, 35_000),

@@ -10,12 +10,26 @@ use crate::policy::shedding::{ShedLevel, Shedding};
 pub const GUARANTEED_BATCH_SLOTS: u32 = 10;
 /// Interactive slots by default before 0.7.0, when batch had [`GUARANTEED_BATCH_SLOTS`].
 const FORMER_INTERACTIVE_SLOTS: u32 = 16;
+/// Batch's default share of turns. A turn with ten batch rows takes about three times as long as one without, so at
+/// one turn in ten, people's answers keep about four fifths of their speed.
+pub const BATCH_STEP_SHARE: u32 = 10;
+/// Batch's default share of turns before 0.9.0.
+const FORMER_BATCH_STEP_SHARE: u32 = 100;
 
-/// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its guaranteed slots; a prefill chunk that takes a step
-/// about as long as one of decoding; one turn in ten.
-const TIGHT_SLOTS_DIVISOR: u32 = 4;
+/// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its guaranteed slots and of its turns, and at most its
+/// default share of turns; a prefill chunk that takes a step about as long as one of decoding.
+const TIGHT_DIVISOR: u32 = 4;
 const TIGHT_PREFILL_CHUNK: u32 = 32;
-const TIGHT_STEP_SHARE: u32 = 10;
+
+/// The built-in defaults of a node's version, the newest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KnobDefaults {
+    Current,
+    /// Batch had a turn in every step.
+    Before090,
+    /// The classes also had fewer slots.
+    Before070,
+}
 
 /// Knobs of one class on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,9 +86,13 @@ impl ClassKnobs {
             Class::Background => {
                 Self { window_ms: 0, max_slots: 8, reserved_slots: 0, prefill_chunk: 128, step_share: 100 }
             }
-            Class::Batch => {
-                Self { window_ms: 50, max_slots: 32, reserved_slots: 0, prefill_chunk: 128, step_share: 100 }
-            }
+            Class::Batch => Self {
+                window_ms: 50,
+                max_slots: 32,
+                reserved_slots: 0,
+                prefill_chunk: 128,
+                step_share: BATCH_STEP_SHARE,
+            },
         }
     }
 }
@@ -148,18 +166,23 @@ impl KnobSet {
         values
     }
 
-    /// Whether the set of a node before 0.7.0 is this one, but for built-in defaults that have changed since. Such a node
-    /// does not tell its defaults from equal values of its operator.
-    pub fn may_be_meant_by(&self, older: &Self) -> bool {
+    /// Whether an older node's set is this one, but for built-in defaults that have changed since. Such a node does not
+    /// tell its defaults from equal values of its operator.
+    pub fn may_be_meant_by(&self, older: &Self, built_in: KnobDefaults) -> bool {
         let (mut meant, defaults) = (older.clone(), Self::default());
-        if older.interactive.max_slots == FORMER_INTERACTIVE_SLOTS
-            && self.interactive.max_slots == defaults.interactive.max_slots
-        {
-            meant.interactive.max_slots = self.interactive.max_slots;
+        let mut renew = |knob: fn(&mut Self) -> &mut u32, former: u32| {
+            let default = *knob(&mut defaults.clone());
+            if *knob(&mut meant) == former && *knob(&mut self.clone()) == default {
+                *knob(&mut meant) = default;
+            }
+        };
+
+        if built_in >= KnobDefaults::Before090 {
+            renew(|set| &mut set.batch.step_share, FORMER_BATCH_STEP_SHARE);
         }
-        if older.batch.max_slots == GUARANTEED_BATCH_SLOTS && self.batch.max_slots == defaults.batch.max_slots
-        {
-            meant.batch.max_slots = self.batch.max_slots;
+        if built_in >= KnobDefaults::Before070 {
+            renew(|set| &mut set.interactive.max_slots, FORMER_INTERACTIVE_SLOTS);
+            renew(|set| &mut set.batch.max_slots, GUARANTEED_BATCH_SLOTS);
         }
         meant == *self
     }
@@ -278,10 +301,10 @@ impl EngineKnobs {
         let mut knobs = self.without_overflow_slots();
         let batch = &mut knobs.batch;
         if shedding.shed_level == ShedLevel::Tighten {
-            batch.max_slots = (batch.max_slots / TIGHT_SLOTS_DIVISOR).max(1);
+            batch.max_slots = (batch.max_slots / TIGHT_DIVISOR).max(1);
             batch.reserved_slots = batch.reserved_slots.min(batch.max_slots);
             batch.prefill_chunk = batch.prefill_chunk.min(TIGHT_PREFILL_CHUNK);
-            batch.step_share = batch.step_share.min(TIGHT_STEP_SHARE);
+            batch.step_share = batch.step_share.div_ceil(TIGHT_DIVISOR).min(BATCH_STEP_SHARE);
         }
         if shedding.shed_level >= ShedLevel::Pause {
             batch.step_share = 0;
@@ -407,6 +430,18 @@ mod tests {
                 assert_eq!(shed.batch.max_slots, slots, "{shed_level}");
                 assert_eq!(shed.batch.is_paused(), shed_level >= ShedLevel::Pause, "{shed_level}");
             }
+        }
+    }
+
+    #[test]
+    fn tighten_gives_batch_fewer_slots_and_turns_but_never_pauses_it() {
+        for (step_share, tight_share) in [(BATCH_STEP_SHARE, 3), (100, 10), (1, 1)] {
+            let mut knobs = EngineKnobs::default();
+            knobs.batch.step_share = step_share;
+
+            let batch = knobs.shed(Shedding { shed_level: ShedLevel::Tighten, frees_memory: false }).batch;
+
+            assert_eq!((batch.max_slots, batch.prefill_chunk, batch.step_share), (2, 32, tight_share));
         }
     }
 

@@ -76,8 +76,13 @@ pub(super) fn in_force(
     let nodes = admin.backend.sessions.all().into_iter().filter(|(id, _)| counts(id));
     let configured = nodes.filter_map(|(id, connected)| {
         // Configured knobs were not agreed on, so their version means nothing.
-        let set = KnobSet { version: 0, ..connected.snapshot().configured.clone()? };
-        Some(ConfiguredKnobs { name: state.node_name(id), set, protocol: connected.session.version() })
+        let snapshot = connected.snapshot();
+        Some(ConfiguredKnobs {
+            name: state.node_name(id),
+            set: KnobSet { version: 0, ..snapshot.configured.clone()? },
+            protocol: connected.session.version(),
+            default_step_share: snapshot.facts.default_step_share,
+        })
     });
     group_by_knobs(&configured.collect::<Vec<_>>())
 }

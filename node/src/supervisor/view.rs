@@ -9,6 +9,7 @@ use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::report::{EngineReport, blocked_text};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
+use pomona_common::policy::knobs::BATCH_STEP_SHARE;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::RunningPrefill;
@@ -98,6 +99,7 @@ impl EngineView {
             gpu_limits: self.gpu_limits.clone(),
             best_prefill_ms: self.best_prefill_ms.clone(),
             busiest_callers: self.busiest_callers.clone(),
+            default_step_share: Some(BATCH_STEP_SHARE),
             ..NodeFacts::default()
         }
     }

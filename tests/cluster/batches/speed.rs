@@ -20,6 +20,8 @@ const IDLE: Duration = Duration::from_secs(8);
 
 #[derive(Serialize)]
 pub(super) struct Speed {
+    /// Without the person, whose node leaves batch work few steps.
+    pub(super) warm_up_lines_per_s: f64,
     pub(super) job_lines_per_s: f64,
     client_lines_per_s: f64,
     pub(super) throughput_ratio: f64,
@@ -57,7 +59,10 @@ pub(super) fn measure(coordinator: &Machine, nodes: &[Machine]) -> Speed {
     // As many wait as run, so that no slot is ever free.
     let connections = 2 * nodes.len() * EngineKnobs::default().batch.max_slots as usize;
     // Warms up each engine.
+    let began = Instant::now();
     send_all(client, 0..connections / 2, connections);
+    let warm_up_lines_per_s = (connections / 2) as f64 / began.elapsed().as_secs_f64();
+
     let idle: Vec<_> = ask_for(&nodes[0], IDLE).into_iter().map(|(_, seconds)| seconds).collect();
     let (mut job, mut direct) = (Rounds::default(), Rounds::default());
     // In this order, a drift of the machine's speed cancels out.
@@ -77,6 +82,7 @@ pub(super) fn measure(coordinator: &Machine, nodes: &[Machine]) -> Speed {
     let [idle, with_job, with_client] =
         [&idle, &job.ttft_s, &direct.ttft_s].map(|samples| quantile(samples, 0.95));
     Speed {
+        warm_up_lines_per_s,
         job_lines_per_s: job_rate,
         client_lines_per_s: client_rate,
         throughput_ratio: job_rate / client_rate,
