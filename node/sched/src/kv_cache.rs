@@ -9,7 +9,7 @@
 //! | salt | A key that isolates the prefixes of different tenants. |
 //! | reserve | The part of the budget that is set aside for the vision tower (the image encoder). |
 //! | warm, cold | A cached row is warm until its expiry time (`Row::expiry`), and cold afterwards. |
-//! | protected | A cached row of a user's recent request, or the only copy of a long conversation; see `overflow.rs`. |
+//! | spared | A user's cached row that batch sequences must not evict; see `sparing.rs`. |
 //!
 //! Short rows run in shared slabs: a cached prefix is copied in at admission, and the row is copied out for caching
 //! when its sequence ends. `groups.rs` handles short rows with recurrent states. A long row has a slab of its own,
@@ -20,9 +20,9 @@ mod checkpoints;
 mod disk;
 mod eviction;
 mod groups;
-mod overflow;
 mod placement;
 mod row;
+mod sparing;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -38,6 +38,7 @@ use eviction::Reclaim;
 pub(crate) use placement::{Placement, Prompt, RowOwner};
 use row::Row;
 pub(crate) use row::common_prefix;
+pub(crate) use sparing::Spared;
 
 /// Maximum capacity, in tokens, of a KV row that shares its allocation (slab) with other rows.
 pub(crate) const MAX_SHARED_CAPACITY: u32 = 4096;

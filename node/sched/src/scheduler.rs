@@ -17,6 +17,7 @@
 
 mod admission;
 mod agents;
+mod batch_room;
 mod chunking;
 mod compose;
 mod disk;
@@ -379,6 +380,14 @@ impl Scheduler {
         self.sequences.get(&id).is_some_and(|sequence| {
             let is_paused = self.knobs.class(sequence.class).is_paused();
             !is_paused && (sequence.is_running() || sequence.is_blocked)
+        })
+    }
+
+    /// Whether a sequence waits to continue after more urgent work took its slot or memory, and its class is not paused.
+    pub fn is_preempted(&self, id: SequenceId) -> bool {
+        self.sequences.get(&id).is_some_and(|sequence| {
+            let is_paused = self.knobs.class(sequence.class).is_paused();
+            !is_paused && !sequence.is_running() && sequence.admitted > 0
         })
     }
 

@@ -104,7 +104,7 @@ impl Answers {
         self.progress_sent = now;
         for (id, sequence) in sequences.iter() {
             let is_silent = sequence.last_token.unwrap_or(sequence.arrived) + PROGRESS_INTERVAL <= now;
-            if is_silent && scheduler.is_served(id) {
+            if is_silent && (scheduler.is_served(id) || scheduler.is_preempted(id)) {
                 let so_far = sequence.prefill_so_far(share_of_step(id, &sequence.request.model), now);
                 let prefill = so_far.and_then(|so_far| scheduler.prefill_event(id, so_far, now));
                 events.send_for(id, prefill.unwrap_or(GenerationEvent::Progress))?;

@@ -54,17 +54,16 @@ impl KvCache {
             victim.map(|victim| cache.evict(victim, deficit, now)).is_some()
         };
         let is_other = |id| Some(id) != source;
-        let protects = self.is_batch_full();
-        let is_open = |row: &Row| !(protects && row.is_protected(now));
+        let spared = self.evicted_last(now);
+        let is_open = |row: &Row| spared.is_none_or(|spared| !spared.includes(row, now));
         if self.pool.shrink(50, 0)
             || evict(self, &|id, row| is_other(id) && row.expiry() <= now && is_open(row))
         {
             return true;
         }
 
-        // While at least `GUARANTEED_BATCH_SLOTS` batch sequences run, evict unprotected rows and cached batch rows
-        // before users' conversations (`Row::is_protected`).
-        if protects
+        // Beside a job, evict all other rows before users' conversations, even the batch row that is to be copied.
+        if spared.is_some()
             && matches!(reclaim, Reclaim::All { .. })
             && (self.pool.shrink(100, 0)
                 || evict(self, &|id, row| is_other(id) && is_open(row))
@@ -171,10 +170,14 @@ impl KvCache {
             // users' conversations out of the cache.
             let of_batch = || self.least_valuable(&|_, row| row.class == Class::Batch && !row.is_long());
             let of_full_batch = || self.is_batch_full().then(of_batch).flatten();
+            let spared = self.evicted_last(now);
+            let is_open =
+                |row: &Row| spared.is_some_and(|spared| !row.is_long() && !spared.includes(row, now));
+            let beside_job = || of_full_batch().or_else(|| self.least_valuable(&|_, row| is_open(row)));
             let victim = if short.map(bytes).sum::<u64>() > short_limit {
-                of_full_batch().or_else(|| self.least_valuable(&|_, row| !row.is_long()))
+                beside_job().or_else(|| self.least_valuable(&|_, row| !row.is_long()))
             } else if self.cached().count() > MAX_CACHED_ROWS {
-                of_full_batch().or_else(|| self.least_valuable(&|_, _| true))
+                beside_job().or_else(|| self.least_valuable(&|_, _| true))
             } else {
                 None
             };

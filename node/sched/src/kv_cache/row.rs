@@ -117,8 +117,15 @@ impl Row {
         }
     }
 
-    /// Whether batch sequences beyond `GUARANTEED_BATCH_SLOTS` must not evict this cached row. A non-batch row is
-    /// protected if it was used recently, or holds the only copy of a long conversation.
+    /// Whether this cached row holds a user's recent conversation that has no copy on disk.
+    pub(super) fn is_in_use(&self, now: Duration) -> bool {
+        let is_conversation = self.is_chat || self.was_continued || self.is_long();
+        let is_recent = now < self.used + CONVERSATION_LIFETIME;
+        self.class != Class::Batch && !self.is_superseded && is_conversation && is_recent && !self.is_on_disk
+    }
+
+    /// Whether this cached row is a user's, and was used recently or holds the only copy of a long conversation. Every
+    /// row that is [in use](Self::is_in_use) is protected.
     pub(super) fn is_protected(&self, now: Duration) -> bool {
         let lifetime = if self.is_chat { CHAT_PROTECTION } else { CONVERSATION_LIFETIME };
         let is_missed = now < self.used + lifetime || (self.is_long() && !self.is_on_disk);

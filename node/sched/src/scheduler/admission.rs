@@ -9,17 +9,16 @@
 //! if both fit in memory together. The blocked sequence is therefore admitted at the latest when the sequences that
 //! were running before it have ended.
 //!
-//! The batch class has some guaranteed slots, and further *overflow* slots. Overflow slots are filled only while
-//! nothing more urgent runs, and only with memory that no other class needs. Their sequences are preempted when another
-//! class needs that memory.
+//! The batch class yields slots and memory to the other classes; see `batch_room.rs`.
 
 use std::time::Duration;
 
-use pomona_common::{Class, GUARANTEED_BATCH_SLOTS, ModelName};
+use pomona_common::{Class, ModelName};
 
 use crate::caching::FollowUp;
 use crate::kv_cache::{MIN_PREFIX_TOKENS, Placement, RowOwner, RowSize};
 use crate::scheduler::Scheduler;
+use crate::scheduler::batch_room;
 use crate::scheduler::prefixes::{shared_with_waiting, waits_for_prefix};
 use crate::scheduler::sharing;
 use crate::scheduler::slots::{self, SlotClass};
@@ -27,9 +26,6 @@ use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
 /// Queue timeout of a long prompt that waits for KV memory. A running generation can hold that memory for many minutes.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
-/// Typical number of recurrent-state checkpoints that a chat request saves: one each after the system prompt, the last
-/// user message and the last message.
-const CHECKPOINTS_OF_TURN: u64 = 3;
 /// Once this many agent requests with short rows are running, further ones must leave KV memory free for an editor
 /// request. Below this number, no memory is held back.
 const MIN_CROWD: usize = 2;
@@ -225,8 +221,7 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     let Some(size) = row_size(scheduler, id, reserve) else {
         return Verdict::Skipped { keeps_reservation: false };
     };
-    if class == Class::Batch && slots::are_guaranteed_slots_taken(scheduler) && !may_overflow(scheduler, size)
-    {
+    if class == Class::Batch && !batch_room::may_enter(scheduler, size) {
         return Verdict::NoSlotFor(slot_class);
     }
     // A sequence may overtake the blocked sequence only if both fit in KV memory together.
@@ -242,15 +237,6 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
         Err(Shortage::Slot) if slot_class == SlotClass::Unmarked => Verdict::NoSlotFor(slot_class),
         Err(Shortage::Slot) => Verdict::NoSlot,
     }
-}
-
-/// Whether a batch sequence may take an overflow slot. Its row must fit without evicting a user's cached conversation.
-/// No more urgent request may be running, because the batch sequence's prefill would slow that request down.
-fn may_overflow(scheduler: &Scheduler, size: RowSize) -> bool {
-    let is_urgent = |sequence: &Sequence| sequence.class != Class::Batch && !sequence.caching.is_one_off();
-    !scheduler.has_editor()
-        && !scheduler.running().any(|(_, sequence)| is_urgent(sequence))
-        && scheduler.cache.fits_beside_protected(size.bytes + size.copy_bytes(), scheduler.now)
 }
 
 /// The time at which a class's batching window closes; `None` if admission need not wait for it.
@@ -352,7 +338,7 @@ fn find_room(
     let (class, slot_class) = (sequence.class, SlotClass::of_sequence(sequence));
     let reserve = reserve.max(promised_reserve(scheduler, class));
     let mut candidates = preemption_order(scheduler, class);
-    let mut victims = take_overflow_rows(scheduler, sequence, size, &mut candidates);
+    let mut victims = batch_room::take_victims(scheduler, sequence, size, &mut candidates);
     let editors_row = row_reserved_for_editor(scheduler, sequence, size);
     // Add one victim per round, until both a slot and the memory are free.
     loop {
@@ -381,37 +367,6 @@ fn row_reserved_for_editor(scheduler: &Scheduler, sequence: &Sequence, size: Row
     let unmarked = running_sizes(scheduler, |_, other| SlotClass::of_sequence(other) == SlotClass::Unmarked);
     let short_rows = unmarked.filter(|size| !size.is_own).count();
     (short_rows >= MIN_CROWD).then(|| scheduler.cache.size_for(&sequence.model, EDITOR_ROW_TOKENS, 0))
-}
-
-/// Selects batch sequences in overflow slots for preemption, until the new KV row fits without evicting a user's cached
-/// conversation. Moves them from `candidates` to the result.
-fn take_overflow_rows(
-    scheduler: &Scheduler,
-    sequence: &Sequence,
-    size: RowSize,
-    candidates: &mut Vec<SequenceId>,
-) -> Vec<SequenceId> {
-    let has_overflow_rows = |candidates: &[SequenceId]| candidates.len() > GUARANTEED_BATCH_SLOTS as usize;
-    if !has_overflow_rows(candidates) {
-        return Vec::new();
-    }
-
-    let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
-    // The sequence's recurrent-state checkpoints need memory too.
-    let checkpoints =
-        CHECKPOINTS_OF_TURN * scheduler.cache.cost(&sequence.model).checkpoint(sequence.known());
-    let mut missing = scheduler.cache.shortfall(prompt, size.bytes + checkpoints, scheduler.now);
-
-    let mut victims = Vec::new();
-    while missing > 0
-        && has_overflow_rows(candidates)
-        && let Some(victim) = candidates.pop()
-    {
-        let freed = scheduler.sequences[&victim].row.map_or(0, |row| scheduler.cache.size_of(row).bytes);
-        missing = missing.saturating_sub(freed);
-        victims.push(victim);
-    }
-    victims
 }
 
 /// The running sequences that `class` may preempt, oldest admission first. Callers pop victims from the end, because

@@ -2,11 +2,11 @@
 //! sequence.
 //!
 //! The priority classes are interactive, background and batch. Some interactive slots are *reserved* for *editor*
-//! requests: those that a client explicitly marked as interactive, such as code completions. The batch class may always
-//! fill `GUARANTEED_BATCH_SLOTS` slots, and further *overflow* slots only when the machine has spare capacity. More
+//! requests: those that a client explicitly marked as interactive, such as code completions. The batch class has
+//! `GUARANTEED_BATCH_SLOTS` slots, and further *overflow* slots only when the machine has spare capacity. More
 //! urgent classes can preempt batch sequences in either kind of slot.
 
-use pomona_common::{Class, GUARANTEED_BATCH_SLOTS};
+use pomona_common::Class;
 
 use super::Scheduler;
 use crate::caching::Caching;
@@ -95,11 +95,6 @@ pub(super) fn slots_left(scheduler: &Scheduler, slot_class: SlotClass) -> u32 {
 
     let preempted = if slot_class.class() == Class::Batch { 0 } else { running(scheduler, Class::Batch) };
     left_in_class(scheduler, slot_class).min(free_slots(scheduler, slot_class, preempted))
-}
-
-/// Whether the next batch sequence would need an overflow slot.
-pub(super) fn are_guaranteed_slots_taken(scheduler: &Scheduler) -> bool {
-    running(scheduler, Class::Batch) >= GUARANTEED_BATCH_SLOTS
 }
 
 /// The waiting sequences of a class in admission order: those that continue an earlier generation, then editor

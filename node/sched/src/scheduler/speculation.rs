@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::{Class, ModelName};
 
 use super::Scheduler;
 use crate::draft_depth::{DepthChooser, DraftDepth, Drafts, Load, MAX_DRAFTER_SEQUENCES, Plan, Source};
 use crate::lookup::Lookup;
-use crate::sequence::{Phase, SequenceId};
+use crate::sequence::{Phase, Sequence, SequenceId};
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
@@ -82,7 +82,7 @@ impl Scheduler {
         if step.rows.iter().any(is_long) {
             // Verifying a long draft can take as long as several decode steps, so make the step interruptible by
             // lowering its priority to at least `Tier::Unmarked`. No interrupted step can be waiting in that tier,
-            // because long drafts are used only when there is a single sequence.
+            // because long drafts are used only when all other sequences are of the batch class.
             step.tier = step.tier.max(Tier::Unmarked);
         }
         if source == Source::Drafter {
@@ -148,7 +148,20 @@ impl Scheduler {
             let sequence = self.sequences.get(&row.id);
             sequence.is_some_and(|sequence| sequence.phase == Phase::Decode && !sequence.caching.is_one_off())
         };
-        self.speculates && step.rows.iter().all(decodes) && self.running().count() <= MAX_DRAFTING_SEQUENCES
+        self.speculates && step.rows.iter().all(decodes) && self.count_running(step) <= MAX_DRAFTING_SEQUENCES
+    }
+
+    /// The queued and running sequences that limit a step's drafts. Batch sequences outside a more urgent step do not,
+    /// since they get few turns anyway.
+    fn competing(&self, step: &Step) -> impl Iterator<Item = &Sequence> {
+        let competing = self.sequences.iter().filter(|(id, sequence)| {
+            sequence.class != Class::Batch || step.class == Class::Batch || step.has_row_of(**id)
+        });
+        competing.map(|(_, sequence)| sequence)
+    }
+
+    fn count_running(&self, step: &Step) -> usize {
+        self.competing(step).filter(|sequence| sequence.is_running()).count()
     }
 
     /// Maximum number of draft tokens for a sequence. Together with the regular decode token, they must fit in the
@@ -172,7 +185,7 @@ impl Scheduler {
     /// Maximum draft length that fits the memory budget for temporary tensors, and does not delay other requests much.
     fn max_depth(&self, step: &Step, source: Source) -> u32 {
         let is_unsliced = source == Source::Drafter || !step.is_interruptible();
-        if (is_unsliced && self.now < self.editor_active_until) || self.sequences.len() > 1 {
+        if (is_unsliced && self.now < self.editor_active_until) || self.competing(step).count() > 1 {
             return SHARED_DEPTH.min(self.short_depth(&step.model));
         }
         let (Some(chooser), Some(chunks)) = (self.depths.get(&step.model), self.chunks.get(&step.model))
@@ -187,7 +200,7 @@ impl Scheduler {
     /// `None` if speculation does not pay off.
     fn plan_drafts(&self, step: &Step) -> Option<Plan> {
         let chooser = self.depths.get(&step.model)?;
-        let has_drafter = chooser.has_drafter && self.running().count() <= MAX_DRAFTER_SEQUENCES;
+        let has_drafter = chooser.has_drafter && self.count_running(step) <= MAX_DRAFTER_SEQUENCES;
         if let DraftDepth::Fixed(depth) = chooser.depth {
             return self.fixed_plan(step, depth, has_drafter);
         }

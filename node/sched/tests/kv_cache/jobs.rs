@@ -122,6 +122,10 @@ fn decoding_rows_with_states_share_few_slabs() {
 fn at_most_ten_batch_rows_piggyback_on_an_editor_or_an_agent_and_no_further_one_enters() {
     for (cost, is_unmarked) in [(ATTENTION, false), (RECURRENT, false), (RECURRENT, true)] {
         let mut world = with_full_batch(cost);
+        // With the largest share, ten lines end while the answer runs.
+        let mut knobs = world.scheduler.knobs().clone();
+        knobs.batch.step_share = 100;
+        world.scheduler.set_knobs(knobs);
         world.is_unmarked = is_unmarked;
         let id = world.submit(Class::Interactive, &[3; 20], &[], 230).unwrap();
 
@@ -193,4 +197,122 @@ fn an_agents_next_turn_preempts_no_row_where_its_own_has_room() {
     world.submit(Class::Interactive, &tokens, &boundaries, 3).unwrap();
     run_steps(&mut world, 1);
     assert_eq!(running_lines(&world), 32);
+}
+
+/// Long lines of which only a few fit beside a conversation of 40,000 tokens.
+const LONG_FIXED_TOKENS: u32 = 10_000;
+const TIGHT_CONTEXT: u32 = 110_000;
+
+fn with_conversation(cost: RowCost, context: u32) -> (World, Conversation) {
+    let mut world = world_for(cost, context);
+    world.is_unmarked = true;
+    let conversation = Conversation::new(40_000, 2);
+    conversation.ask(&mut world);
+    (world, conversation)
+}
+
+/// Runs a job of long lines to its end, and returns the largest number that ran at once.
+fn most_long_lines(world: &mut World) -> u32 {
+    submit_lines(world, 14, LONG_FIXED_TOKENS, 30);
+
+    let mut most = 0;
+    for _ in 0..5000 {
+        world.step(false);
+        most = most.max(running_lines(world));
+        if world.running.is_empty() {
+            return most;
+        }
+    }
+    panic!("the job does not end");
+}
+
+fn is_next_turn_cached(world: &mut World, conversation: &mut Conversation) -> bool {
+    let before = conversation.tokens.len() as u32;
+    conversation.add(5, 100);
+    conversation.ask(world) == before
+}
+
+#[test]
+fn long_lines_evict_no_conversation_in_use_with_any_number_of_slots() {
+    for cost in FAMILIES {
+        for max_slots in [1, 4, 32] {
+            let (mut world, mut conversation) = with_conversation(cost, TIGHT_CONTEXT);
+            let mut knobs = world.scheduler.knobs().clone();
+            knobs.batch.max_slots = max_slots;
+            world.scheduler.set_knobs(knobs);
+
+            for _ in 0..2 {
+                most_long_lines(&mut world);
+                assert!(is_next_turn_cached(&mut world, &mut conversation), "{cost:?}, {max_slots} slots");
+            }
+        }
+    }
+}
+
+#[test]
+fn long_lines_evict_no_short_chat_after_its_first_turn() {
+    let mut world = world_for(ATTENTION, 52_000);
+    world.is_unmarked = true;
+    let mut chat = Conversation::new(3500, 2);
+    chat.ask(&mut world);
+
+    assert!(most_long_lines(&mut world) > 1);
+
+    assert!(is_next_turn_cached(&mut world, &mut chat));
+}
+
+#[test]
+fn after_ten_idle_minutes_a_conversation_leaves_a_job_as_many_lines_as_an_empty_cache() {
+    for cost in [ATTENTION, RECURRENT] {
+        let alone = most_long_lines(&mut world_for(cost, 90_000));
+        let beside = |idle_s| {
+            let (mut world, _) = with_conversation(cost, 90_000);
+            world.now += Duration::from_secs(idle_s);
+            most_long_lines(&mut world)
+        };
+
+        assert!(beside(0) < alone, "{cost:?}");
+        assert_eq!(beside(600), alone, "{cost:?}");
+    }
+}
+
+#[test]
+fn a_job_gets_room_for_one_line_beside_any_conversation() {
+    let (mut world, mut conversation) = with_conversation(ATTENTION, 43_000);
+
+    assert_eq!(most_long_lines(&mut world), 1);
+
+    assert!(!is_next_turn_cached(&mut world, &mut conversation));
+}
+
+#[test]
+fn long_lines_give_their_memory_to_a_new_conversation_before_one_in_use_does() {
+    for cost in [ATTENTION, RECURRENT] {
+        let (mut world, mut older) = with_conversation(cost, TIGHT_CONTEXT);
+        submit_lines(&mut world, 14, LONG_FIXED_TOKENS, 500);
+        run_steps(&mut world, 40);
+        let before = running_lines(&world);
+
+        world.ask(&vec![4; 25_000], &[], 3);
+
+        assert!((1..before).contains(&running_lines(&world)), "{cost:?}: {before} lines before");
+        let preempted = world.running.keys().filter(|id| world.scheduler.is_preempted(**id));
+        assert_eq!(preempted.count() as u32, before - running_lines(&world), "{cost:?}");
+        assert!(is_next_turn_cached(&mut world, &mut older), "{cost:?}");
+    }
+}
+
+#[test]
+fn a_job_joins_one_step_in_ten_of_an_agent_and_its_running_lines_stay_served() {
+    for cost in FAMILIES {
+        let mut world = with_full_batch(cost);
+        world.is_unmarked = true;
+        let agent = world.submit(Class::Interactive, &[3; 20], &[], 200).unwrap();
+
+        let steps = run_steps(&mut world, 100);
+
+        assert!(steps.iter().all(|step| step.rows.iter().any(|row| row.id == agent)), "{cost:?}");
+        assert_eq!(steps.iter().filter(|step| step.rows.len() > 1).count(), 10, "{cost:?}");
+        assert_eq!(world.running.keys().filter(|id| world.scheduler.is_served(**id)).count(), 33, "{cost:?}");
+    }
 }

@@ -1,6 +1,6 @@
 use std::cell::Cell;
 
-use pomona_common::{Class, EngineKnobs};
+use pomona_common::EngineKnobs;
 
 use super::*;
 use crate::caching::Caching;
@@ -160,6 +160,25 @@ fn a_drafter_serves_few_sequences_without_a_long_match() {
     assert_eq!(depths(1, 5, 8), (vec![4], 0));
     assert_eq!(depths(2, 100, 8), (vec![SHARED_DEPTH; 2], 0));
     assert_eq!(depths(3, 100, 8), (vec![], 0));
+}
+
+#[test]
+fn an_agent_drafts_beside_a_job_but_not_in_the_steps_that_the_job_joins() {
+    let mut scheduler = decoding(1, 1000, true);
+    for id in 1..=10 {
+        let line = NewSequence { class: Class::Batch, ..sequence(id, vec![id as u32; 8], 1000) };
+        scheduler.submit(line, Duration::ZERO).unwrap();
+    }
+
+    let mut drafts_by_rows = std::collections::BTreeSet::new();
+    for _ in 0..40 {
+        let mut step = next_step(&mut scheduler);
+        drafts_by_rows.insert((step.rows.len(), step.drafted()));
+        scheduler.accept_drafts(&mut step, |_| 0);
+        scheduler.complete(&step, |_| 7);
+    }
+
+    assert_eq!(Vec::from_iter(drafts_by_rows), [(1, 15), (10, 0), (11, 0)]);
 }
 
 /// A simulated device. Costs are assumed, in units of a decode step without drafts.
