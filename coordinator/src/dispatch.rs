@@ -142,7 +142,7 @@ impl Dispatcher {
             return;
         }
 
-        let asked = self.demand(&request.model).await;
+        let asked = self.demand(request).await;
         let timeout = if self.is_planned(request) { REPLICA_TIMEOUT } else { asked };
         wait_until(timeout, is_expected).await;
     }
@@ -155,9 +155,13 @@ impl Dispatcher {
         self.decide(request, |cluster| cluster.is_withheld(request))
     }
 
-    /// Records the demand for a model, and returns how long a new plan may take.
-    async fn demand(&self, model: &ModelName) -> Duration {
-        let now_s = wall_s();
+    /// Records the demand for a request's model, and returns how long a new plan may take. A job's line is no demand.
+    async fn demand(&self, request: &Request) -> Duration {
+        if request.hints.is_job_line {
+            return Duration::ZERO;
+        }
+
+        let (model, now_s) = (&request.model, wall_s());
         if is_stale(&self.replica.known(), model, now_s) {
             let models = vec![model.clone()];
             if let Err(error) = self.replica.write(Command::UseModels { models, now_s }).await {

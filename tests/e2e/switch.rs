@@ -1,6 +1,7 @@
 //! Two models, and memory for one.
 
 mod classes;
+mod jobs;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

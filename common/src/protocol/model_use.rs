@@ -12,4 +12,23 @@ pub struct ModelUse {
     pub class: Option<Class>,
     /// Seconds since its last request ended, or since its load.
     pub idle_s: u64,
+    /// Whether lines of batch jobs have used it, and no other request has within the same time as for `class`. Nodes
+    /// before 0.9.0 never say so.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_only_jobs: bool,
+    /// Seconds for which it has had interactive or background requests without a break. Nodes before 0.9.0 send none.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub busy_s: u64,
+}
+
+impl ModelUse {
+    /// Whether this use puts the model in demand. Lines of jobs do not, since jobs have placement rules of their own.
+    pub fn is_demand(&self) -> bool {
+        self.class.is_some() && !self.has_only_jobs
+    }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(value: &u64) -> bool {
+    *value == 0
 }

@@ -12,7 +12,7 @@
 //! | to store a model | The weights are on the node's disk. |
 //! | move | One load or unload in a plan. |
 //! | site | A connected node, with the moves made so far. |
-//! | in demand | Requested within the last hour. |
+//! | in demand | Requested within the last hour, by anything but a batch job. |
 //! | to serve the team | The node takes requests from other machines. Its owner may decline that (`node.share`). |
 //! | shared machine | A rack or rented machine, as opposed to a laptop. |
 //! | adopted server | Another program, such as Ollama, that serves as a node's engine. |
@@ -20,6 +20,7 @@
 mod copies;
 mod demand;
 mod explain;
+mod first_replica;
 mod fit;
 mod giving_way;
 mod inventory;
@@ -69,7 +70,6 @@ pub struct PlanOutcome {
 /// Computes the next plan. `now_s` is Unix time in seconds.
 pub fn plan(state: &ClusterState, inventory: &Inventory, now_s: u64) -> PlanOutcome {
     let mut planning = Planning::new(state, inventory, now_s);
-    planning.mark_job_demand();
     // Unloads come first, so that their memory is free for other models.
     planning.give_up_impossible();
     planning.unload_overfull();
@@ -225,9 +225,15 @@ impl<'a> Planning<'a> {
             return false;
         };
         let unused_s = self.now_s.saturating_sub(self.state.placement.used_s(&model.name));
+        // The state does not record the use by jobs.
+        let has_had_job = |site: &Site<'a>| {
+            site.reported_use(&model.name).is_some_and(|used| used.has_only_jobs && used.idle_s <= ttl_s)
+        };
+
         // The time of last use is recorded only periodically, so allow for one interval of lag.
         unused_s > ttl_s + self.state.placement.use_step_s(&model.name)
-            && !self.sites.values().any(|site| site.node.busy.contains(&model.name))
+            && !self.sites.values().any(|site| site.node.busy.contains(&model.name) || has_had_job(site))
+            && !self.has_job(&model.name)
     }
 
     /// Adds missing replicas, on the best nodes first.

@@ -30,12 +30,17 @@ impl Dispatcher {
         true
     }
 
-    /// Like [`expect_replica`](Self::expect_replica), but a stop or an owner may forbid a plan: then a stored copy
-    /// suffices.
+    /// Waits until a connected node stores a model, whose tokenizer a request needs. A request that finds none never
+    /// reaches dispatch, so its demand is recorded here, unless it may be a job's line.
     pub(crate) async fn expect_copy(&self, model: &ModelName, is_stored: impl Fn() -> bool) {
-        let is_stopped = self.replica.known().stops.contains_key(model);
-        let of_team = Request::new(model.clone());
-        if is_stopped || self.is_withheld(&of_team) {
+        if is_stored() {
+            return;
+        }
+
+        let (state, of_team) = (self.replica.known(), Request::new(model.clone()));
+        let mut jobs = state.batches.jobs.values();
+        let has_job = jobs.any(|job| !job.status.has_ended() && job.spec.model.as_ref() == Some(model));
+        if has_job || state.stops.contains_key(model) || self.is_withheld(&of_team) {
             wait_until(REPLICA_TIMEOUT, is_stored).await;
         } else {
             self.expect_replica(&of_team).await;

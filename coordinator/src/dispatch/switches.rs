@@ -1,4 +1,4 @@
-//! Requests whose model needs the memory of another one: the shell around `pomona_decide::planner::switch`.
+//! Requests without a replica that they may use: the shell around `pomona_decide::planner::switch`.
 
 use std::time::Duration;
 
@@ -128,6 +128,19 @@ impl Dispatcher {
         Err(format!("{why}; `pomona stop {model}` unloads it"))
     }
 
+    /// Has a job's model loaded for lines that are not sent, because they wait for one of `line`'s permitted nodes.
+    pub(crate) async fn place_for(&self, line: &Request) {
+        let Some(Switch::Step(step)) = self.switch(line) else {
+            return;
+        };
+
+        // Beside another replica, the planner would take this one for spare, and bring the evicted models back.
+        let evicts = step.moves.iter().any(|one| !one.load);
+        if !(evicts && self.is_planned(line)) {
+            self.make_room(line).await;
+        }
+    }
+
     /// Commits a switch to the request's model, if it needs one and may have it now.
     async fn make_room(&self, request: &Request) -> Room {
         for _ in 0..SWITCH_ATTEMPTS {
@@ -135,14 +148,14 @@ impl Dispatcher {
                 Some(Switch::Step(step)) => step,
                 Some(Switch::Wait(_)) => {
                     // The planner may copy a model in demand to another machine.
-                    self.demand(&request.model).await;
+                    self.demand(request).await;
                     return Room::Awaited;
                 }
                 Some(Switch::Refused(_)) | None => return Room::Unchanged,
             };
 
             // First, or the planner could take the model for unused, and give the memory back.
-            self.demand(&request.model).await;
+            self.demand(request).await;
             let now_s = wall_s();
             match self.replica.write(Command::Replan { step, now_s }).await {
                 Ok(Reply::Refused(_)) => {}

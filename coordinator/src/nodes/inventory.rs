@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::{ClusterState, Inventory, NodeInventory, NodeSessionView, NodeSignals};
 
@@ -55,7 +56,7 @@ fn node_signals(connected: &Connected) -> Option<NodeSignals> {
     Some(signals)
 }
 
-/// Tracks from the nodes' reports which models are in use.
+/// Tracks from the nodes' reports which models are in use, apart from jobs.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     tokens: BTreeMap<(NodeId, ModelName), u64>,
@@ -86,7 +87,8 @@ impl Usage {
         let mut tokens = BTreeMap::new();
         let known = std::mem::take(&mut self.reporting);
         for (id, connected) in sessions.all() {
-            let Some(report) = connected.snapshot().report.clone() else {
+            let snapshot = connected.snapshot();
+            let Some(report) = &snapshot.report else {
                 continue;
             };
             self.reporting.insert(id);
@@ -95,7 +97,10 @@ impl Usage {
                 // The first report of a node does not say when its tokens were generated.
                 let initial = if known.contains(&id) { 0 } else { loaded.tokens };
                 let before = self.tokens.get(&key).copied().unwrap_or(initial);
-                if loaded.running > 0 || loaded.waiting > 0 || loaded.tokens > before {
+                let is_used = loaded.running > 0 || loaded.waiting > 0 || loaded.tokens > before;
+                // A node's facts are at least as new as its report.
+                let uses = snapshot.facts.uses.as_ref();
+                if is_used && uses.is_none_or(|uses| uses.get(name).is_some_and(ModelUse::is_demand)) {
                     self.used_s.insert(name.clone(), now_s);
                 }
                 tokens.insert(key, loaded.tokens);

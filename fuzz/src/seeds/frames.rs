@@ -424,7 +424,9 @@ fn facts_and_waits() -> Vec<Vec<u8>> {
     let facts = NodeFacts {
         stall_cause: Some(StallCause::PowerBudget { budget: Watts(45.0), draw: Some(Watts(60.0)) }),
         prefills: vec![RunningPrefill { model: model().name, progress }],
-        uses: Some([(model().name, ModelUse { class: Some(Class::Batch), idle_s: 3 })].into()),
+        uses: Some(
+            [(model().name, ModelUse { class: Some(Class::Batch), idle_s: 3, ..ModelUse::default() })].into(),
+        ),
         parked: [(model().name, 2)].into(),
         failed_loads: [model().name].into(),
         ..NodeFacts::default()

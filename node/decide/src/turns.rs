@@ -11,6 +11,7 @@
 //!
 //! Batch answers are the only ones that a switch cuts off: at once for an interactive request, otherwise after a grace.
 
+mod request_kind;
 mod times;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +20,9 @@ use std::time::Duration;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{Class, ModelName, Request};
 
-use times::{MIN_PAUSE, ModelTimes};
+pub use request_kind::RequestKind;
+use request_kind::Source;
+use times::{MIN_PAUSE, ModelTimes, Rival};
 
 /// Time that batch answers have to finish after a turn. They may be paused for an hour, and resume elsewhere or later.
 const BATCH_GRACE: Duration = Duration::from_secs(30);
@@ -42,6 +45,11 @@ pub struct Activity {
     is_loaded: bool,
     /// The most urgent class among the model's requests, in the engine or waiting for it.
     most_urgent: Option<Class>,
+    has_job_lines: bool,
+    /// Whether clients have sent any of the model's requests themselves.
+    has_direct_requests: bool,
+    /// Whether a person or an agent waits for one of the model's requests.
+    is_awaited: bool,
     /// Whether the engine has interactive or background requests for it.
     is_answering: bool,
     /// Whether one of those began before the model was closed.
@@ -60,13 +68,21 @@ pub struct RunningRequest {
 }
 
 impl Activity {
-    /// `requests` has the classes of all the model's requests, and `running` those that the engine computes.
+    /// `requests` has all the model's requests, and `running` those that the engine computes.
     pub fn of(
         is_loaded: bool,
-        requests: impl IntoIterator<Item = Class>,
+        requests: impl IntoIterator<Item = impl Into<RequestKind>>,
         running: impl IntoIterator<Item = RunningRequest>,
     ) -> Self {
-        let mut activity = Self { is_loaded, most_urgent: requests.into_iter().min(), ..Self::default() };
+        let mut activity = Self { is_loaded, ..Self::default() };
+        for request in requests {
+            let kind: RequestKind = request.into();
+            activity.most_urgent = activity.most_urgent.into_iter().chain([kind.class]).min();
+            activity.has_job_lines |= kind.source == Source::JobLine;
+            activity.has_direct_requests |= kind.source == Source::Client;
+            activity.is_awaited |= kind.is_awaited();
+        }
+
         for request in running {
             if request.class == Class::Batch {
                 activity.is_running_batch = true;
@@ -77,6 +93,19 @@ impl Activity {
             }
         }
         activity
+    }
+
+    fn record(self, times: &mut ModelTimes, now: Duration) {
+        if let Some(class) = self.most_urgent {
+            times.used[class] = Some(now);
+        }
+        if self.has_job_lines {
+            times.note_source(Source::JobLine, now);
+        }
+        if self.has_direct_requests {
+            times.note_source(Source::Client, now);
+        }
+        times.busy_since = self.is_awaited.then(|| times.busy_since.unwrap_or(now));
     }
 }
 
@@ -222,9 +251,11 @@ impl Turns {
     }
 
     /// Notes a request, which may end before the next [`advance`](Self::advance).
-    pub fn on_request(&mut self, model: &ModelName, class: Class, now: Duration) {
+    pub fn on_request(&mut self, model: &ModelName, request: impl Into<RequestKind>, now: Duration) {
         if let Some(times) = self.times.get_mut(model) {
-            times.used[class] = Some(now);
+            let kind: RequestKind = request.into();
+            times.used[kind.class] = Some(now);
+            times.note_source(kind.source, now);
         }
     }
 
@@ -232,9 +263,7 @@ impl Turns {
     pub fn advance(&mut self, now: Duration, activity: impl Fn(&ModelName) -> Activity) -> bool {
         self.times.retain(|model, _| self.current.contains(model));
         for (model, times) in &mut self.times {
-            if let Some(class) = activity(model).most_urgent {
-                times.used[class] = Some(now);
-            }
+            activity(model).record(times, now);
         }
 
         let classes: Vec<_> =
@@ -324,11 +353,16 @@ impl Turns {
         };
         let leaving = &self.current - &next.target;
         let rival = self.waiting_class(&next.target, &activity);
+        let added = || next.target.difference(&self.current).map(&activity);
+        let is_job =
+            added().any(|model| model.has_job_lines) && !added().any(|model| model.has_direct_requests);
+        // Without a waiting request, any use counts for a model's turn.
+        let contender = Rival { class: rival.unwrap_or(Class::Batch), is_job };
 
         // Turns bound the loads, and a target that only removes models causes none.
         let is_removal = next.target.is_subset(&self.current);
         let have_had_turns =
-            leaving.iter().all(|model| self.has_had_turn(model, activity(model), rival, is_removal, now));
+            leaving.iter().all(|model| self.has_had_turn(model, activity(model), contender, is_removal, now));
         if self.closure.is_none() && !have_had_turns {
             return false;
         }
@@ -346,21 +380,19 @@ impl Turns {
         leaving.iter().all(|model| !model.is_answering && (!model.is_running_batch || is_batch_due))
     }
 
-    /// `rival` is the class that waits for the model's memory; without one, any use counts for its turn.
     fn has_had_turn(
         &self,
         model: &ModelName,
         activity: Activity,
-        rival: Option<Class>,
+        rival: Rival,
         is_removal: bool,
         now: Duration,
     ) -> bool {
-        let rival = rival.unwrap_or(Class::Batch);
         match activity.most_urgent {
             _ if activity.is_loaded => {
                 is_removal || self.times.get(model).is_none_or(|times| times.is_turn_over(rival, now))
             }
-            Some(class) => rival < class,
+            Some(class) => rival.class < class,
             None => now >= self.current_since + MIN_PAUSE,
         }
     }

@@ -116,7 +116,7 @@ impl Models {
             return false;
         }
 
-        self.turns.on_request(model, request.class, now);
+        self.turns.on_request(model, request, now);
         let returns = self.planned.contains(model) && !self.turns.admits(model);
         if returns {
             (self.has_left_plan, self.awaits_plan) = (false, false);

@@ -87,7 +87,7 @@ impl Sequences {
             has_answered: active.has_answered,
             is_latecomer: active.is_latecomer,
         });
-        Activity::of(is_loaded, own().map(|active| active.request.class), running)
+        Activity::of(is_loaded, own().map(|active| &active.request), running)
     }
 
     /// The requests that the engine computes.

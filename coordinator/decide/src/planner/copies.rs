@@ -37,7 +37,9 @@ impl<'a> Planning<'a> {
             return false;
         }
         if !self.state.placement.is_in_demand(&model.name, self.now_s) {
-            self.cancel_failed_copies(model, &policy);
+            if !self.has_job(&model.name) {
+                self.cancel_failed_copies(model, &policy);
+            }
             return false;
         }
         let mut has_added = false;
@@ -66,7 +68,7 @@ impl<'a> Planning<'a> {
         let replicas = shared().filter(|site| site.serves(&model.name)).count();
         let may_copy = self.may_start_copy(model);
         let candidates = shared()
-            .filter(|site| !site.holds.contains(&model.name) && site.is_requested(&model.name))
+            .filter(|site| !site.holds.contains(&model.name))
             .filter(|site| may_copy || site.stored(model).is_some())
             .filter(|site| match goal {
                 CopyGoal::Redundancy => replicas < SHARED_REPLICAS,
@@ -88,7 +90,7 @@ impl<'a> Planning<'a> {
     }
 
     /// The models to evict so that `model` fits on a node; `None` if the node cannot take it.
-    fn room_for(
+    pub(super) fn room_for(
         &self,
         site: &Site<'a>,
         model: &ModelRecord,

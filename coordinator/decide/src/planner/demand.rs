@@ -55,10 +55,16 @@ impl<'a> Planning<'a> {
     }
 
     pub(super) fn replace(&mut self, id: NodeId, victims: Vec<ModelName>, model: &'a ModelRecord) {
+        let why = if victims.is_empty() {
+            "requested, and this machine has room"
+        } else {
+            "requested, and replaces the least recently used models"
+        };
+
         for name in victims {
             self.unload(id, &name, format!("`{}` was requested and needs the memory", model.name));
         }
-        self.load(id, model, "requested, and replaces the least recently used models".into());
+        self.load(id, model, why.into());
     }
 
     pub(super) fn is_settled(&self, model: &ModelName) -> bool {
@@ -73,6 +79,7 @@ impl<'a> Planning<'a> {
             .iter()
             .filter(|name| {
                 self.is_settled(name)
+                    && !self.has_job(name)
                     && !placement.policy(name).keeps_on(site.id)
                     && !site.node.busy.contains(**name)
                     && site.reported_use(name).is_none_or(|used| used.class.is_none())

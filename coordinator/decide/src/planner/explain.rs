@@ -67,8 +67,7 @@ pub fn explain(
 ) -> Option<Explanation> {
     let record = state.catalogue.get(model)?;
     let policy = state.placement.policy(model);
-    let mut planning = Planning::new(state, inventory, now_s);
-    planning.mark_job_demand();
+    let planning = Planning::new(state, inventory, now_s);
     let sites = planning.sites;
 
     let mut nodes = Vec::new();

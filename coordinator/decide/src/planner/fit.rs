@@ -43,8 +43,6 @@ pub(crate) struct Site<'a> {
     /// Models that the planner could not place under its normal rules. For these, the node ignores a quarantine or a
     /// past memory shortage, and may exceed its available memory on macOS.
     pub(crate) unplaced: BTreeSet<&'a ModelName>,
-    /// Models that count as recently requested only because of batch jobs.
-    pub(crate) wanted_only_by_jobs: BTreeSet<&'a ModelName>,
     /// The models on the node's disk, sorted by name.
     stored: Vec<&'a ModelRecord>,
     /// For each weights digest stored on a connected node: whether any node that stores it lets others copy it.
@@ -80,7 +78,6 @@ impl<'a> Site<'a> {
             state,
             now_s,
             unplaced: BTreeSet::new(),
-            wanted_only_by_jobs: BTreeSet::new(),
             stored,
             offered,
             holds: BTreeSet::new(),
@@ -253,24 +250,31 @@ impl<'a> Site<'a> {
 
     /// Checks that the node could take one more model: it is allowed, it fits, and other models keep enough context.
     pub(crate) fn could_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
-        self.may_take(model, policy)?;
-        let is_requested = self.is_requested(&model.name);
-        match self.fits(model, &[]) {
-            Err(Rejected::Pressure(_) | Rejected::NoMemoryNow { .. })
-                if is_requested && self.may_compress_for(model) => {}
-            fit => fit?,
+        if self.state.placement.is_in_demand(&model.name, self.now_s) {
+            return self.could_take_on_request(model, policy);
         }
-        let is_wanted = is_requested || policy.copies_to(self.id);
-        if !is_wanted && self.shortens_context(model) {
+
+        self.may_take(model, policy)?;
+        self.fits(model, &[])?;
+        if !policy.copies_to(self.id) && self.shortens_context(model) {
             return Err(Rejected::ShortensContext);
         }
         Ok(())
     }
 
-    /// Whether a model was requested within the last hour by anything other than batch jobs, which have their own
-    /// placement rules.
-    pub(crate) fn is_requested(&self, model: &ModelName) -> bool {
-        self.state.placement.is_in_demand(model, self.now_s) && !self.wanted_only_by_jobs.contains(model)
+    /// Checks that the node could take a model that was requested, even at the cost of other models' context.
+    pub(crate) fn could_take_on_request(
+        &self,
+        model: &ModelRecord,
+        policy: &ModelPolicy,
+    ) -> Result<(), Rejected> {
+        self.may_take(model, policy)?;
+        match self.fits(model, &[]) {
+            Err(Rejected::Pressure(_) | Rejected::NoMemoryNow { .. }) if self.may_compress_for(model) => {
+                Ok(())
+            }
+            fit => fit,
+        }
     }
 
     /// Whether other nodes may still need to fetch cached KV from this node before its rental lease ends, since a

@@ -10,9 +10,9 @@ use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EvictionPriority {
     class: Class,
-    /// Whether the request belongs to a batch job. Such a request may evict only unused models, since the job retries
-    /// refused requests anyway.
-    is_line: bool,
+    /// Whether the request belongs to a batch job. The job retries a refused line, so a line never waits for more
+    /// urgent requests.
+    pub(super) is_line: bool,
     /// The node on the machine whose HTTP endpoint received the request.
     ingress: Option<NodeId>,
 }
@@ -25,7 +25,7 @@ impl EvictionPriority {
     /// The priority to use when checking whether the request could evict models later, once more urgent requests have
     /// stopped using them.
     pub(super) fn after_waiting(self) -> Self {
-        Self { class: Class::Interactive, ..self }
+        if self.is_line { self } else { Self { class: Class::Interactive, ..self } }
     }
 }
 
@@ -103,12 +103,11 @@ impl<'a> Planning<'a> {
         let is_in_use = if priority.is_line && site.node.uses.is_none() {
             // Nodes up to version 0.5.0 report no use per model, so fall back to the model's use in the whole cluster.
             is_busy || !self.is_settled(held)
-        } else if priority.is_line {
-            is_busy || self.most_urgent_user(site, held).is_some()
         } else if site.node.lacks_turns {
             is_busy
         } else {
             self.most_urgent_user(site, held).is_some_and(|user| user < priority.class)
+                || (priority.is_line && self.awaits_first_line(site, held))
         };
         is_in_use.then_some("is in use")
     }
@@ -121,6 +120,11 @@ impl<'a> Planning<'a> {
             // A newly planned model has no reported use yet. Assume interactive use, so that it is not evicted at once.
             None => (!self.is_settled(held) && site.serves(held)).then_some(Class::Interactive),
         }
+    }
+
+    /// Whether a model was planned for a job that has had no turn yet. Another job must not take the memory back.
+    fn awaits_first_line(&self, site: &Site<'a>, held: &ModelName) -> bool {
+        self.replaced_by_job(site, held).is_some() && site.serves(held) && site.reported_use(held).is_none()
     }
 
     /// Whether a model fits once the `victims` are unloaded, along with the models that the plan has already removed.

@@ -1,4 +1,5 @@
-//! Chooses a node to evict other models when a request's model is not assigned to any node (a model *switch*).
+//! Places a request's model if the request has no replica that it may use: on a node with room, or else in place of
+//! other models (a model *switch*).
 //!
 //! The coordinator that received the request commits the resulting plan change itself, and repeats the choice while the
 //! request waits. The node decides when exactly the models are swapped.
@@ -18,7 +19,7 @@ use crate::state::ClusterState;
 /// Seconds without a request after which a model counts as idle. Shorter pauses are typically an agent's tool calls.
 const IDLE_S: u64 = 5;
 
-/// The outcome for a request whose model fits only if others are evicted.
+/// The outcome for a request without a replica that it may use.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Switch {
     Step(PlanStep),
@@ -32,6 +33,8 @@ pub enum Switch {
 /// The cost of a model switch to the users of the evicted models. Compared field by field; the smallest wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Disruption {
+    /// Set only for a job's line, so that jobs settle with a Mac each instead of taking turns on one.
+    takes_last_replica: bool,
     is_active: bool,
     latest_use_s: Option<u64>,
     models: usize,
@@ -44,8 +47,8 @@ struct Eviction {
     victims: Vec<ModelName>,
 }
 
-/// Decides which models to evict to make room for a request's model. `own` is the node whose endpoint received the
-/// request. Returns `None` if the model is already placed, will be placed by the next plan, or fits nowhere.
+/// Decides where a request's model is loaded, and which models it evicts. `own` is the node whose endpoint received the
+/// request. Returns `None` if the request has a replica, or if no node can take the model.
 pub fn switch(
     state: &ClusterState,
     inventory: &Inventory,
@@ -60,28 +63,41 @@ pub fn switch(
         return None;
     }
 
-    // If the model is already assigned to a node, but its load is waiting for other models' requests to finish, move it
-    // only to a node where the models to evict are idle.
+    // The model may be assigned to nodes already, where its load waits for other models' requests to finish.
     let blocked: Vec<_> = places.iter().map(|site| site.id).collect();
-    let has_place = !blocked.is_empty();
-    let crowded = planning.crowded_sites(model, request);
+    let permitted = planning.permitted_nodes(request);
     let priority = EvictionPriority::of(request, own);
-    match planning.least_disruptive(&crowded, model, priority) {
-        Ok(Eviction { disruption, victims }) if !(has_place && disruption.is_active) => {
-            planning.replace(disruption.node, victims, model);
-            for node in blocked {
-                planning.undo_switch(node, model);
+    let (node, victims) = match planning.node_with_room(model, &permitted, request, own) {
+        Some(_) if blocked.is_empty() && !planning.may_add_replica(model) => return None,
+        Some(node) => (node, Vec::new()),
+        None => {
+            let crowded = planning.crowded_sites(model, &permitted);
+            match planning.least_disruptive(&crowded, model, priority) {
+                Ok(eviction) if blocked.is_empty() || !eviction.disruption.is_active => {
+                    (eviction.disruption.node, eviction.victims)
+                }
+                Err(refusal) if blocked.is_empty() => {
+                    let later = planning.least_disruptive(&crowded, model, priority.after_waiting());
+                    match (later, planning.distant_node(model, &permitted, request)) {
+                        (Ok(later), _) => return Some(Switch::Wait(later.disruption.node)),
+                        (Err(_), Some(found)) => found,
+                        (Err(lasting), None) => return lasting.or(refusal).map(Switch::Refused),
+                    }
+                }
+                Ok(_) | Err(_) => return None,
             }
-            planning.step().map(Switch::Step)
         }
-        Err(refusal) if !has_place => {
-            match planning.least_disruptive(&crowded, model, priority.after_waiting()) {
-                Ok(later) => Some(Switch::Wait(later.disruption.node)),
-                Err(lasting) => lasting.or(refusal).map(Switch::Refused),
-            }
-        }
-        Ok(_) | Err(_) => None,
+    };
+
+    if request.hints.is_job_line {
+        planning.replace_for_job(node, &victims, model);
+    } else {
+        planning.replace(node, victims, model);
     }
+    for node in blocked {
+        planning.undo_switch(node, model);
+    }
+    planning.step().map(Switch::Step)
 }
 
 /// Whether a request that is waiting on the node `parked_on` could be served by another node, where its model's load
@@ -148,7 +164,7 @@ impl<'a> Planning<'a> {
             return false;
         }
 
-        let crowded = self.crowded_sites(model, request);
+        let crowded = self.crowded_sites(model, &self.permitted_nodes(request));
         let mut sites = crowded.iter().filter_map(|id| self.sites.get(id));
         sites.any(|site| self.giving_way(site, model, EvictionPriority::of(request, Some(site.id))).is_ok())
     }
@@ -184,34 +200,26 @@ impl<'a> Planning<'a> {
         self.state.rank_for(RequestScope::of(request), site.id, site.node.audience).is_some()
     }
 
-    /// The nodes that store the model without having it assigned, and could serve the request after evicting other
-    /// models. Empty if any node has room without an eviction.
-    fn crowded_sites(&mut self, model: &'a ModelRecord, request: &Request) -> Vec<NodeId> {
+    fn permitted_nodes(&self, request: &Request) -> Vec<NodeId> {
+        self.sites.values().filter(|site| self.may_answer(site, request)).map(|site| site.id).collect()
+    }
+
+    /// The `permitted` nodes that store the model without having it assigned, and could load it after evicting other
+    /// models.
+    fn crowded_sites(&mut self, model: &'a ModelRecord, permitted: &[NodeId]) -> Vec<NodeId> {
         let policy = self.state.placement.policy(&model.name);
         if policy.replicas == Replicas::Count(0) {
             return Vec::new();
         }
 
-        let mut storing = Vec::new();
         let mut usable = Vec::new();
-        for site in self.sites.values() {
-            if site.stored(model).is_some()
-                && !site.holds.contains(&model.name)
-                && self.may_answer(site, request)
-            {
-                storing.push(site.id);
-                if site.may_take(model, &policy).is_ok() && site.could_ever_run(model) {
-                    usable.push(site.id);
-                }
-            }
-        }
-
-        // No eviction is needed if any node has room: the next plan will put the model there, even if the model was
-        // moved off that node earlier.
-        for site in self.sites.values_mut().filter(|site| storing.contains(&site.id)) {
-            site.unplaced.insert(&model.name);
-            if site.could_take(model, &policy).is_ok() {
-                return Vec::new();
+        for site in self.sites.values_mut().filter(|site| permitted.contains(&site.id)) {
+            // Nothing is evicted on a node that the model was moved off, although `unplaced` would allow the load.
+            site.unplaced.remove(&model.name);
+            let is_new_place = site.stored(model).is_some() && !site.holds.contains(&model.name);
+            if is_new_place && site.may_take(model, &policy).is_ok() && site.could_ever_run(model) {
+                usable.push(site.id);
+                site.unplaced.insert(&model.name);
             }
         }
         usable
@@ -228,16 +236,18 @@ impl<'a> Planning<'a> {
         let mut refusal = None;
         for site in nodes.iter().filter_map(|id| self.sites.get(id)) {
             match self.giving_way(site, model, priority) {
-                Ok(victims) => evictions.push(self.eviction(site, &victims)),
+                Ok(victims) => evictions.push(self.eviction(site, &victims, priority)),
                 Err(why) => refusal = refusal.or(why),
             }
         }
         evictions.into_iter().min_by_key(|eviction| eviction.disruption).ok_or(refusal)
     }
 
-    fn eviction(&self, site: &Site<'a>, victims: &[&ModelRecord]) -> Eviction {
+    fn eviction(&self, site: &Site<'a>, victims: &[&ModelRecord], priority: EvictionPriority) -> Eviction {
         let victims: Vec<_> = victims.iter().map(|victim| victim.name.clone()).collect();
+        let is_last = |victim| self.other_shared_replicas(site, victim).next().is_none();
         let disruption = Disruption {
+            takes_last_replica: priority.is_line && victims.iter().any(is_last),
             // Models that the plan has already removed from the node have to finish their requests too.
             is_active: site.node.loaded.iter().any(|loaded| {
                 (victims.contains(loaded) || !site.holds.contains(loaded)) && is_active(site, loaded)

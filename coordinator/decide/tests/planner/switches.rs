@@ -41,7 +41,10 @@ impl World {
     /// Has a node report the use of its one loaded model.
     fn reports_use(&mut self, i: usize, class: Option<Class>, idle_s: u64) {
         let inventory = self.inventory.get_mut(&node(i)).unwrap();
-        let uses = inventory.loaded.iter().map(|model| (model.clone(), ModelUse { class, idle_s }));
+        let uses = inventory
+            .loaded
+            .iter()
+            .map(|model| (model.clone(), ModelUse { class, idle_s, ..ModelUse::default() }));
         inventory.uses = Some(uses.collect());
     }
 
@@ -128,15 +131,19 @@ fn job_line() -> Request {
 /// A rack node whose loaded model is in demand somewhere, and was last used there by this class.
 fn used_by(class: Option<Class>) -> World {
     let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
-    let used = pomona_common::protocol::model_use::ModelUse { class, idle_s: 30 };
+    let used = ModelUse { class, idle_s: 30, ..ModelUse::default() };
     world.node_1().uses = Some([(name(0), used)].into());
     world
 }
 
 #[test]
-fn lines_judge_a_models_use_on_the_node_and_not_in_the_cluster() {
-    assert!(matches!(used_by(None).switch(&job_line(), None), Some(Switch::Step(_))));
-    used_by(Some(Class::Batch)).assert_refused(&job_line(), None, "is in use");
+fn a_line_evicts_a_model_of_batch_work_but_none_that_people_use_on_the_node() {
+    for user in [None, Some(Class::Batch)] {
+        assert!(matches!(used_by(user).switch(&job_line(), None), Some(Switch::Step(_))), "{user:?}");
+    }
+    for user in [Class::Interactive, Class::Background] {
+        used_by(Some(user)).assert_refused(&job_line(), None, "is in use");
+    }
 }
 
 #[test]
@@ -178,7 +185,10 @@ fn nothing_gives_way_to_a_model_that_has_another_place_or_none() {
     assert!(!switches(&world, 2), "it is too large");
     assert!(switches(&world, 1));
     world.add(2, MachineRole::Rack, 16, [1]);
-    assert!(!switches(&world, 1), "the next plan places it");
+    let Some(Switch::Step(step)) = world.switch(&Request::new(name(1)), Some(1)) else {
+        panic!("the node with room is not chosen");
+    };
+    assert!(step.moves.iter().all(|one| one.load && one.node == node(2)), "{step:?}");
     world.inventory.remove(&node(2));
     let cordon = Command::SetAvailability { node: node(1), availability: Availability::Cordoned };
     apply(&mut world.state, &cordon);

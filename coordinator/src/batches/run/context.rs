@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pomona_clocks::wall_s;
-use pomona_common::{BatchId, BatchOwner, ModelName, ModelRecord};
-use pomona_decide::{BatchCommand, Command, JobRecord, Reply};
+use pomona_common::{BatchId, BatchOwner, Class, ModelName, ModelRecord, Request};
+use pomona_decide::{BatchCommand, JobRecord, Reply};
 use pomona_raft::{RaftError, Replica};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinError, spawn_blocking};
@@ -19,7 +18,6 @@ use crate::batches::blobs::{BlobError, Blobs};
 use crate::coordinators::peers::Peers;
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::error::CoordinatorError;
-use crate::nodes::inventory::is_stale;
 
 /// Time for which a segment collects lines.
 const SEAL_DELAY: Duration = Duration::from_secs(2);
@@ -108,14 +106,19 @@ impl Context {
         members.room(&state, owner, model)
     }
 
-    /// Records the demand of lines that are not sent, so that the member that they wait for loads their models.
-    pub(super) async fn keep_in_demand(&self, mut models: Vec<ModelName>) {
-        let now_s = wall_s();
-        models.retain(|model| is_stale(&self.replica().known(), model, now_s));
-        if !models.is_empty()
-            && let Err(error) = self.replica().write(Command::UseModels { models, now_s }).await
-        {
-            tracing::debug!(%error, lasting = true, "failed to record model demand");
+    /// Has a member load the model that may hold an owner's waiting line of so many tokens.
+    pub(super) async fn load_for(&self, owner: BatchOwner, model: &ModelName, room: &Room, tokens: u32) {
+        let state = self.replica().known();
+        let key = owner.key().and_then(|key| state.keys.keys.get(&key));
+
+        let mut line = Request::new(model.clone());
+        line.class = Class::Batch;
+        line.pools = key.map(|key| key.terms.reach()).unwrap_or_default();
+        line.hints.is_job_line = true;
+        line.hints.origin = state.job_origin(owner);
+        line.hints.only_nodes = room.unloaded_for(tokens);
+        if !line.hints.only_nodes.is_empty() {
+            self.backend.dispatcher.place_for(&line).await;
         }
     }
 

@@ -327,7 +327,6 @@ impl Lines {
     /// Queues the lines whose member is back, and notes why the job waits.
     async fn review(&mut self) {
         let mut set_aside = None;
-        let mut wanted = Vec::new();
         for model in self.queue.models_set_aside() {
             let Some((name, room)) = self.room(model) else {
                 self.queue.restore(model, |_| false);
@@ -346,8 +345,8 @@ impl Lines {
                 // After a restart, members that are not stopped may be about to connect.
                 if !room.has_absent_holder() || self.began.elapsed() >= REPLICA_TIMEOUT {
                     self.context.resume_for(&name, &room, shortest.get()).await;
+                    self.context.load_for(self.spec.owner, &name, &room, shortest.get()).await;
                 }
-                wanted.push(name);
             }
         }
         let signs = Signs {
@@ -358,7 +357,6 @@ impl Lines {
         };
         let reason = stall::reason(signs, || self.evident_reason());
         self.context.backend.job_waits.set(self.number, reason);
-        self.context.keep_in_demand(wanted).await;
     }
 
     fn evident_reason(&self) -> Option<String> {

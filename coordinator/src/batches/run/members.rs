@@ -214,10 +214,15 @@ impl Room {
         smaller.map(|(node, _)| *node).collect()
     }
 
-    /// The present members that may hold a waiting line of so many tokens, if the model is stopped on all of them.
-    pub(super) fn stops_in_the_way(&self, tokens: u32, is_stopped: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    /// The present members that have not loaded the model, and may hold a line of so many tokens.
+    pub(super) fn unloaded_for(&self, tokens: u32) -> Vec<NodeId> {
         let large = self.unloaded.iter().filter(|(_, possible)| *possible >= tokens);
-        let nodes: Vec<_> = large.map(|(node, _)| *node).collect();
+        large.map(|(node, _)| *node).collect()
+    }
+
+    /// The [same members](Self::unloaded_for), if the model is stopped on all of them.
+    pub(super) fn stops_in_the_way(&self, tokens: u32, is_stopped: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let nodes = self.unloaded_for(tokens);
         if nodes.iter().copied().all(is_stopped) { nodes } else { Vec::new() }
     }
 

@@ -18,8 +18,8 @@ enum Capacity {
     Closed(u32),
 }
 
-/// Lines on a closed node must not use up the windows of others. Without any node, one line is sent, so that the
-/// planner sees the demand.
+/// Lines on a closed node must not use up the windows of others. Without any node, one line is sent, which gets
+/// the model placed.
 fn window(nodes: impl Iterator<Item = Capacity>) -> u32 {
     let lines = nodes.map(|node| match node {
         Capacity::Open(slots) => lines_on_node(slots),

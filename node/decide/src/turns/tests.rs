@@ -1,4 +1,5 @@
 mod classes;
+mod jobs;
 
 use super::*;
 
@@ -154,6 +155,9 @@ fn clients_with_long_pauses_cause_at_most_one_load_per_request() {
 }
 
 const IDLE: Activity = Activity {
+    has_job_lines: false,
+    has_direct_requests: false,
+    is_awaited: false,
     is_loaded: true,
     most_urgent: None,
     is_answering: false,

@@ -5,15 +5,29 @@ use std::time::Duration;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{Class, PerClass, limits};
 
+use super::request_kind::Source;
+
 /// A turn lasts this many times as long as the model's load, so that loads take at most a quarter of the time.
 const TURN_PER_LOAD: u32 = 3;
 const MIN_TURN: Duration = Duration::from_secs(5);
 /// With a load and a long answer, a waiting request stays well within the default progress timeout.
 const MAX_TURN: Duration = Duration::from_secs(180);
+/// No person waits while two jobs take turns, so their loads take at most an eleventh of the time.
+const JOB_TURN_PER_LOAD: u32 = 10;
+/// Half of batch's default progress timeout.
+const MAX_JOB_TURN: Duration = Duration::from_secs(1800);
 /// A pause of half the load's time ends a turn early. Shorter ones are an agent's tool calls.
 const LOAD_PER_PAUSE: u32 = 2;
 pub(super) const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(15);
+
+/// The requests that wait for a model's memory.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rival {
+    pub(super) class: Class,
+    /// Whether all of them are lines of jobs.
+    pub(super) is_job: bool,
+}
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ModelTimes {
@@ -21,18 +35,34 @@ pub(super) struct ModelTimes {
     pub(super) load_ended: Duration,
     /// When each class last had a request for it.
     pub(super) used: PerClass<Option<Duration>>,
+    /// The start of its present unbroken run of interactive or background requests.
+    pub(super) busy_since: Option<Duration>,
+    has_had_job_lines: bool,
+    last_direct_request: Option<Duration>,
 }
 
 impl ModelTimes {
-    /// Whether the model has to give way to a request of the class `rival`. Less urgent work earns it no turn.
-    pub(super) fn is_turn_over(&self, rival: Class, now: Duration) -> bool {
-        let used = self.last_use_from(rival);
+    pub(super) fn note_source(&mut self, source: Source, now: Duration) {
+        match source {
+            Source::Client => self.last_direct_request = Some(now),
+            Source::JobLine => self.has_had_job_lines = true,
+            Source::Cluster => {}
+        }
+    }
+
+    /// Whether the model has to give way to `rival`. Less urgent work earns it no turn.
+    pub(super) fn is_turn_over(&self, rival: Rival, now: Duration) -> bool {
+        let used = self.last_use_from(rival.class);
         if used.is_none() && self.last_use_from(Class::Batch).is_some() {
             return true;
         }
 
         let load = self.load_ended.saturating_sub(self.load_began);
-        let turn = (load * TURN_PER_LOAD).clamp(MIN_TURN, MAX_TURN);
+        let turn = if rival.is_job && self.has_only_jobs(now) {
+            (load * JOB_TURN_PER_LOAD).clamp(MIN_TURN, MAX_JOB_TURN)
+        } else {
+            (load * TURN_PER_LOAD).clamp(MIN_TURN, MAX_TURN)
+        };
         let pause = (load / LOAD_PER_PAUSE).clamp(MIN_PAUSE, MAX_PAUSE);
         let idle_since = used.unwrap_or_default().max(self.load_ended);
         now >= self.load_ended + turn || now >= idle_since + pause
@@ -48,7 +78,13 @@ impl ModelTimes {
         ModelUse {
             class: Class::ALL.into_iter().find(is_recent),
             idle_s: now.saturating_sub(self.idle_since()).as_secs(),
+            has_only_jobs: self.has_only_jobs(now),
+            busy_s: self.busy_since.map_or(0, |since| now.saturating_sub(since).as_secs()),
         }
+    }
+
+    fn has_only_jobs(&self, now: Duration) -> bool {
+        self.has_had_job_lines && self.last_direct_request.is_none_or(|at| now >= at + limits::MODEL_IN_USE)
     }
 
     /// The last use by this class or a more urgent one.

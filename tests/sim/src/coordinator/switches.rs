@@ -70,7 +70,7 @@ impl Coordinator {
     /// Records the use that nodes report, as `coordinator/src/nodes/inventory.rs` does.
     pub(super) fn uses_to_record(&self, inventory: &Inventory, now_s: u64) -> Vec<Command> {
         let uses = inventory.values().flat_map(|node| node.uses.iter().flatten());
-        let used = uses.filter(|(_, used)| used.class.is_some());
+        let used = uses.filter(|(_, used)| used.is_demand());
         used.filter_map(|(model, used)| self.record_use(model, now_s - used.idle_s, now_s)).collect()
     }
 
@@ -80,7 +80,8 @@ impl Coordinator {
             Some(Switch::Wait(_)) => None,
             Some(Switch::Refused(_)) | None => return Vec::new(),
         };
-        self.record_use(&request.model, now_s, now_s).into_iter().chain(step).map(Effect::Commit).collect()
+        let demand = self.record_use(&request.model, now_s, now_s).filter(|_| !request.hints.is_job_line);
+        demand.into_iter().chain(step).map(Effect::Commit).collect()
     }
 
     fn record_use(&self, model: &ModelName, used_s: u64, now_s: u64) -> Option<Command> {

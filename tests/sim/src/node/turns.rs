@@ -60,7 +60,7 @@ impl Node {
         now: u64,
     ) -> Option<GenerationEvent> {
         let at = self.clock(now);
-        self.turns.turns.on_request(&request.model, request.class, at);
+        self.turns.turns.on_request(&request.model, &request, at);
         if self.turns.turns.is_switching() {
             self.end_turns(at);
         }
@@ -137,13 +137,13 @@ impl Node {
             let computed = || engine.asked().filter(|(_, request)| request.model == *model);
             let waiting =
                 parked.values().map(|parked| &parked.request).filter(|request| request.model == *model);
-            let classes = computed().map(|(_, request)| request).chain(waiting).map(|request| request.class);
+            let requests = computed().map(|(_, request)| request).chain(waiting);
             let running = computed().map(|(asker, request)| RunningRequest {
                 class: request.class,
                 has_answered: engine.has_answered(asker),
                 is_latecomer: latecomers.contains(&asker),
             });
-            Activity::of(engine.has(model), classes, running)
+            Activity::of(engine.has(model), requests, running)
         });
     }
 

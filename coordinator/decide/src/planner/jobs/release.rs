@@ -4,18 +4,18 @@
 //! A replica that evicted nothing and leaves other models enough context stays, because the default policy would load
 //! the stored model again.
 
-use pomona_common::{ModelName, ModelRecord, NodeId};
+use pomona_common::{MachineRole, ModelRecord, NodeId};
 
-use super::replica_reason;
-use super::room::UNUSED_S;
+use super::backlog::backlogs;
+use super::room::{GRACE_S, UNUSED_S};
 use crate::planner::copies::SHARED_REPLICAS;
 use crate::planner::fit::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
-use crate::records::batch_jobs::JobStatus;
 use crate::records::placement::Replicas;
 
-/// Seconds for which a temporary replica is kept after its job ends, so that a script's next job can reuse it.
-const GRACE_S: u64 = 30;
+/// Seconds for which people must have kept a replica busy. Reports are up to a second old, so one client's requests
+/// in a row can seem to run on two Macs at once.
+const BUSY_S: u64 = 3;
 
 /// A temporary replica that was added for a batch job.
 struct JobReplica<'a> {
@@ -43,21 +43,19 @@ impl<'a> Planning<'a> {
         }
     }
 
+    /// Rented Macs come last, since people's requests prefer the rack.
     fn job_replicas(&self) -> Vec<JobReplica<'a>> {
-        let state = self.state;
-        let mut replicas = Vec::new();
-        for site in self.sites.values() {
-            for (name, reason) in state.plan.nodes.get(&site.id).into_iter().flat_map(|target| &target.models)
-            {
-                let Some(replaced) = replica_reason::read(reason).filter(|_| site.holds.contains(name))
-                else {
-                    continue;
-                };
+        let mut sites: Vec<_> = self.sites.values().collect();
+        sites.sort_by_key(|site| site.record.role == MachineRole::Rented);
 
-                let mut replaced = self.records(replaced.iter());
-                replaced.retain(|former| self.may_return(site, former));
-                let model = state.catalogue.get(name);
-                replicas.extend(model.map(|model| JobReplica { node: site.id, model, replaced }));
+        let mut replicas = Vec::new();
+        for site in sites {
+            for model in self.records(site.holds.iter().copied()) {
+                if let Some(replaced) = self.replaced_by_job(site, &model.name) {
+                    let mut replaced = self.records(replaced.iter());
+                    replaced.retain(|former| self.may_return(site, former));
+                    replicas.push(JobReplica { node: site.id, model, replaced });
+                }
             }
         }
         replicas
@@ -79,7 +77,7 @@ impl<'a> Planning<'a> {
             return None;
         }
 
-        let has_job = self.has_running_job(&model.name);
+        let has_job = self.has_job(&model.name);
         if !has_job && site.awaits(model) {
             return Some("its batch job ended before the copy");
         }
@@ -87,45 +85,67 @@ impl<'a> Planning<'a> {
             return None;
         }
 
-        // Checks whether an evicted model now has too few replicas. Replicas that are still loading count too;
-        // otherwise losing one would make every node drop the job's replica to restore the evicted model.
-        let lacks_replicas = |former: &&ModelRecord| {
-            let replicas =
-                self.sites.values().filter(|other| other.takes_copies() && other.serves(&former.name));
-            self.is_in_demand(former) && replicas.count() < SHARED_REPLICAS
-        };
+        let mut jobs = backlogs(self.state, self.now_s);
+        jobs.retain(|job| job.model.name == model.name);
+        let has_other_replica =
+            |job| self.other_shared_replicas(site, &model.name).any(|other| self.may_take_lines(other, job));
+        let is_last = !jobs.iter().all(has_other_replica);
+        // A job with several models has no backlog, so the nodes that it may use are unknown.
+        let is_spare = !has_job || (!jobs.is_empty() && !is_last);
+
         let least_idle_s = if has_job { UNUSED_S } else { GRACE_S };
         if site.has_failed(model) {
             Some("it could not be loaded here")
-        } else if replaced.iter().any(lacks_replicas) {
-            Some("the model that it replaced has lost replicas elsewhere")
+        } else if is_spare && replaced.iter().any(|former| self.lacks_replicas(former)) {
+            Some("the model that it replaced has too few replicas")
+        } else if is_spare && replaced.iter().any(|former| self.is_busy_everywhere(former)) {
+            Some("people keep all replicas of the model that it replaced busy")
         } else {
             let is_unused = self.idle_s(site, &model.name).is_some_and(|idle_s| idle_s >= least_idle_s);
-            is_unused.then_some("no batch job needs it here any more")
+            (is_unused && !is_last).then_some("no batch job needs it here any more")
         }
     }
 
     /// Whether the evicted models would fit again, and no other rule would reload the job's model at once.
     fn would_stay_unloaded(&self, site: &Site<'a>, replica: &JobReplica<'a>) -> bool {
         let JobReplica { model, replaced, .. } = replica;
-        let has_other_replica = self.other_shared_replicas(site, &model.name).next().is_some();
-        let is_unwanted = !self.is_in_demand(model) || (has_other_replica && !site.is_requested(&model.name));
+        let is_unwanted = !self.is_in_demand(model);
         if replaced.is_empty() {
             return is_unwanted && site.shortens_context(model);
         }
 
+        let has_other_replica = self.other_shared_replicas(site, &model.name).next().is_some();
         replaced.iter().all(|former| site.fits(former, &[model]).is_ok())
             && (is_unwanted
                 || site.has_failed(model)
                 || (has_other_replica && replaced.iter().any(|former| self.is_in_demand(former))))
     }
 
-    fn is_in_demand(&self, model: &ModelRecord) -> bool {
-        self.state.placement.is_in_demand(&model.name, self.now_s)
+    fn lacks_replicas(&self, model: &ModelRecord) -> bool {
+        self.is_in_demand(model) && self.shared_replicas(model).count() < SHARED_REPLICAS
     }
 
-    fn has_running_job(&self, model: &ModelName) -> bool {
-        let mut jobs = self.state.batches.jobs.values();
-        jobs.any(|job| job.status == JobStatus::InProgress && job.spec.model.as_ref() == Some(model))
+    fn is_busy_everywhere(&self, model: &ModelRecord) -> bool {
+        let is_busy = |site: &Site<'a>| {
+            site.node.loaded.contains(&model.name)
+                && site.reported_use(&model.name).is_some_and(|used| used.busy_s >= BUSY_S)
+        };
+        let has_queue =
+            self.shared_replicas(model).any(|site| is_busy(site) && site.node.queued.contains(&model.name));
+        // People who queue beside an idle rented Mac may not use it.
+        let is_unusable = |site: &Site<'a>| {
+            has_queue && site.record.role == MachineRole::Rented && site.node.loaded.contains(&model.name)
+        };
+
+        self.is_in_demand(model) && self.shared_replicas(model).all(|site| is_busy(site) || is_unusable(site))
+    }
+
+    /// Replicas that are still loading count too, so that a model returns to one node at a time.
+    fn shared_replicas(&self, model: &ModelRecord) -> impl Iterator<Item = &Site<'a>> {
+        self.sites.values().filter(|site| site.takes_copies() && site.serves(&model.name))
+    }
+
+    fn is_in_demand(&self, model: &ModelRecord) -> bool {
+        self.state.placement.is_in_demand(&model.name, self.now_s)
     }
 }

@@ -6,6 +6,7 @@
 
 use pomona_common::{ModelName, ModelRecord};
 
+/// Also stands for a short job's first replica, because older coordinators know no other words.
 const OPENING: &str = "for a long batch job";
 
 pub(super) fn write(replaced: &[&ModelRecord]) -> String {

@@ -13,6 +13,8 @@ use crate::records::placement::{Replicas, USE_STEP_S};
 
 /// Seconds without a request on a node after which a batch job may evict a model there.
 pub(super) const UNUSED_S: u64 = 15 * 60;
+/// Seconds for which a temporary replica is kept after its job ends, so that a script's next job can reuse it.
+pub(super) const GRACE_S: u64 = 30;
 /// A single long sequence cannot use one part in this many of the KV budget: the engine reserves some of the budget for
 /// short requests, and each sequence also has a fixed-size overhead.
 const BUDGET_MARGIN_DIVISOR: u64 = 8;
@@ -27,6 +29,9 @@ impl<'a> Planning<'a> {
         let model = backlog.model;
         let policy = self.state.placement.policy(&model.name);
         self.check_permitted(site, backlog)?;
+        if let Some(victims) = self.room_for_first(site, backlog) {
+            return Ok(victims);
+        }
 
         let victims = match site.could_copy(model, &policy) {
             Ok(()) => Vec::new(),
@@ -48,6 +53,22 @@ impl<'a> Planning<'a> {
         Ok(victims)
     }
 
+    /// The models to evict for a job's first replica on a rack or rented Mac, which even a short job gets, and even at
+    /// the cost of a context: a laptop may shed batch work for hours. `None` if the job has one, or the node cannot.
+    fn room_for_first(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> Option<Vec<&'a ModelRecord>> {
+        if self.replicas_for(backlog).iter().any(|other| other.takes_copies()) {
+            return None;
+        }
+
+        let model = backlog.model;
+        let policy = self.state.placement.policy(&model.name);
+        if site.could_take_on_request(model, &policy).is_ok() {
+            return Some(Vec::new());
+        }
+        self.room_for(site, model, &policy)
+            .filter(|_| site.stored(model).is_some() || self.may_start_copy(model))
+    }
+
     fn check_permitted(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> Result<(), JobObstacle> {
         let model = backlog.model;
         let policy = self.state.placement.policy(&model.name);
@@ -64,8 +85,6 @@ impl<'a> Planning<'a> {
             JobObstacle::ReplicaCount
         } else if site.has_given_up(model) {
             JobObstacle::HasFailed
-        } else if self.is_idle(model, &policy) {
-            JobObstacle::NoQueue
         } else {
             return Ok(());
         };
@@ -85,10 +104,15 @@ impl<'a> Planning<'a> {
 
     fn may_make_way(&self, site: &Site<'a>, held: &ModelName) -> bool {
         let policy = self.state.placement.policy(held);
-        policy.replicas == Replicas::Everywhere
-            && !policy.keeps_on(site.id)
-            && self.idle_s(site, held).is_some_and(|idle_s| idle_s >= UNUSED_S)
-            && self.other_shared_replicas(site, held).count() >= SHARED_REPLICAS
+        let is_idle_for = |seconds| self.idle_s(site, held).is_some_and(|idle_s| idle_s >= seconds);
+        let is_spare =
+            is_idle_for(UNUSED_S) && self.other_shared_replicas(site, held).count() >= SHARED_REPLICAS;
+        let is_left_by_job = self.replaced_by_job(site, held).is_some()
+            && is_idle_for(GRACE_S)
+            && !self.has_job(held)
+            && !self.state.placement.is_in_demand(held, self.now_s);
+
+        policy.replicas == Replicas::Everywhere && !policy.keeps_on(site.id) && (is_spare || is_left_by_job)
     }
 
     /// Seconds since a model's last request on a node; `None` while the model is busy or not loaded.
@@ -101,12 +125,13 @@ impl<'a> Planning<'a> {
         }
 
         // Nodes up to version 0.5.0 do not report use per model, so fall back to the cluster-wide time of last use,
-        // which may be up to `USE_STEP_S` seconds out of date.
-        Some(self.now_s.saturating_sub(self.state.placement.used_s(model) + USE_STEP_S))
+        // which may be up to `USE_STEP_S` seconds out of date, and says nothing about jobs.
+        let idle_s = self.now_s.saturating_sub(self.state.placement.used_s(model) + USE_STEP_S);
+        (!self.has_job(model)).then_some(idle_s)
     }
 
     /// The other rack and rented Macs that have a model loaded and will keep it.
-    pub(super) fn other_shared_replicas(
+    pub(in crate::planner) fn other_shared_replicas(
         &self,
         site: &Site<'a>,
         model: &ModelName,
@@ -121,7 +146,7 @@ impl<'a> Planning<'a> {
 
     /// Whether loading `added` and evicting `victims` would reduce the context length advertised to clients for any
     /// model. The advertised length is the largest that any node offers.
-    fn shortens_offered_context(
+    pub(in crate::planner) fn shortens_offered_context(
         &self,
         site: &Site<'a>,
         added: &ModelRecord,

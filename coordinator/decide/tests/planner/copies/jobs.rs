@@ -1,5 +1,8 @@
 //! Replicas for long batch jobs. Model 0 is the team's chat model, and model 1 is the job's.
 
+mod first_replicas;
+mod sharing;
+
 use std::collections::BTreeMap;
 
 use pomona_common::policy::key::KeyRecord;
@@ -46,16 +49,28 @@ fn tight_team() -> World {
     world
 }
 
+fn line(model: usize) -> Request {
+    let mut line = Request { class: Class::Batch, ..Request::new(name(model)) };
+    line.hints.is_job_line = true;
+    line
+}
+
 impl World {
     /// A job that has finished 100 lines in 10 minutes.
     fn start_job(&mut self, lines: u32) {
+        self.start_job_of(JOB_ID, Some(JOB), lines);
+        self.node(0).queued.insert(name(JOB));
+    }
+
+    /// `model` is `None` for a job with several.
+    fn start_job_of(&mut self, id: BatchId, model: Option<usize>, lines: u32) {
         let spec = JobSpec {
             owner: BatchOwner::Key(KEY),
             dialect: BatchDialect::OpenAi,
             endpoint: BatchEndpoint::Chat,
             input_file: None,
             lines,
-            model: Some(name(JOB)),
+            model: model.map(name),
             metadata: BTreeMap::new(),
             created_s: self.now_s - 600,
             expires_s: u64::MAX,
@@ -74,11 +89,33 @@ impl World {
             error_file: None,
             errors: Vec::new(),
         };
-        self.state.batches.jobs.insert(JOB_ID, job);
-
-        self.used(JOB, 0);
+        self.state.batches.jobs.insert(id, job);
         self.inventory.values_mut().for_each(|node| node.batch_slots = 32);
-        self.node(0).queued.insert(name(JOB));
+    }
+
+    /// Commits the switch for a request at a coordinator's endpoint without a node. Returns whether there was one.
+    fn ask(&mut self, request: &Request) -> bool {
+        let Some(Switch::Step(step)) = self.switch(request, None) else {
+            return false;
+        };
+        if !request.hints.is_job_line {
+            apply(
+                &mut self.state,
+                &Command::UseModels { models: vec![request.model.clone()], now_s: self.now_s },
+            );
+        }
+        assert_eq!(apply(&mut self.state, &Command::Replan { step, now_s: self.now_s }), Reply::Done);
+        true
+    }
+
+    /// Lets the nodes that hold a model report lines for it.
+    fn run_lines(&mut self, model: usize) {
+        let used = ModelUse { class: Some(Class::Batch), has_only_jobs: true, ..ModelUse::default() };
+        for i in self.holders(model) {
+            self.node(i).uses = Some([(name(model), used)].into());
+            self.node(i).busy = [name(model)].into();
+            self.node(i).queued = [name(model)].into();
+        }
     }
 
     fn end_job(&mut self) {
@@ -88,15 +125,21 @@ impl World {
         self.node(0).queued.clear();
     }
 
+    /// Only jobs have used the jobs' models, and a node names the class of a use for two minutes.
     fn set_idle(&mut self, i: usize, model: usize, idle_s: u64) {
-        self.node(i).uses.get_or_insert_default().insert(name(model), ModelUse { class: None, idle_s });
+        let has_only_jobs = model != CHAT;
+        let class = (has_only_jobs && idle_s < 120).then_some(Class::Batch);
+        let used = ModelUse { class, idle_s, has_only_jobs, ..ModelUse::default() };
+
+        self.node(i).uses.get_or_insert_default().insert(name(model), used);
+        self.node(i).busy.remove(&name(model));
     }
 
     fn set_user(&mut self, i: usize, model: usize, class: Class) {
         self.node(i)
             .uses
             .get_or_insert_default()
-            .insert(name(model), ModelUse { class: Some(class), idle_s: 0 });
+            .insert(name(model), ModelUse { class: Some(class), ..ModelUse::default() });
     }
 
     fn speed_limit(&self) -> String {
@@ -165,6 +208,7 @@ fn a_long_job_gets_every_rack_and_rented_mac_with_room_that_may_take_it() {
             |world| {
                 world.start_job(250);
                 world.set_user(0, JOB, Class::Interactive);
+                world.used(JOB, 0);
             },
             &[0, 1],
             "would end before",

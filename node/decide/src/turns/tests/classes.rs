@@ -114,7 +114,7 @@ fn uses_name_the_most_urgent_recent_class_and_omit_a_load_without_requests() {
     turns.on_request(&name("a"), Batch, secs(100));
 
     for (now_s, class) in [(149, Some(Interactive)), (150, Some(Batch)), (220, None)] {
-        let expected = ModelUse { class, idle_s: now_s - 100 };
+        let expected = ModelUse { class, idle_s: now_s - 100, ..ModelUse::default() };
         assert_eq!(turns.uses(secs(now_s)), [(name("a"), expected)].into());
     }
 }
