@@ -121,8 +121,22 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         ) => LONG_ROUNDS,
         (None, _) => ROUNDS,
     };
-    build_for(kind)?;
-    let programs = crate::target().join("release");
+    let programs = match figures::given_programs() {
+        Some(folder) => {
+            anyhow::ensure!(
+                matches!(kind, Kind::Cluster | Kind::Recovery),
+                "{} is only for `bench cluster` and `bench recovery`",
+                figures::PROGRAMS_VARIABLE
+            );
+            mlx::ensure()?;
+            std::path::absolute(folder)?
+        }
+        None => {
+            build_for(kind)?;
+            crate::target().join("release")
+        }
+    };
+
     let (name, measured) = match kind {
         Kind::Gpu => return gpu::gpu(gpu, rounds),
         Kind::Before => return before::compare(&programs, rounds),

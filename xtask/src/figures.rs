@@ -17,12 +17,19 @@ use crate::mlx::wheels::MLX_VERSION;
 /// Stands for a figure without a successful round.
 const FAILED: &str = "failed";
 
+/// Names a folder whose programs are measured instead of a new release build.
+pub(crate) const PROGRAMS_VARIABLE: &str = "POMONA_BENCH_PROGRAMS";
+
 /// Group, name and value of a figure.
 type Row<'a> = (&'a str, &'a str, &'a Value);
 
 /// The file of a benchmark's stored result, which need not exist.
 pub(crate) fn result_file(name: &str) -> PathBuf {
     results_folder().join(format!("{name}.json"))
+}
+
+pub(crate) fn given_programs() -> Option<String> {
+    std::env::var(PROGRAMS_VARIABLE).ok()
 }
 
 pub(crate) fn results_folder() -> PathBuf {
@@ -51,8 +58,9 @@ pub(crate) fn write(
     figures: &Value,
     raw: &Value,
 ) -> anyhow::Result<()> {
+    let setting = given_programs().map(|folder| format!("{PROGRAMS_VARIABLE}={folder} ")).unwrap_or_default();
     let result = json!({
-        "command": format!("cargo xtask bench {name}"),
+        "command": format!("{setting}cargo xtask bench {name}"),
         "date": output("date", Command::new("date").args(["-u", "+%Y-%m-%d"]))?.trim(),
         "machine": machine(),
         "commit": commit(),
