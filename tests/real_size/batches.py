@@ -9,7 +9,7 @@ import crowd
 from batch_comparison import FIXED_TOKENS, WITH_SCHEMA
 from cases import EXPERTS
 from crowd import BATCH, Prompts
-from node import Product
+from node import Node, Product
 from simulator import Evaluation, Mac, seconds, sorted_values
 from work import SMALL
 
@@ -105,21 +105,35 @@ def no_step_copies_the_states_of_waiting_rows(product: Product) -> str:
 
 def ten_batch_rows_join_few_of_an_editors_steps(product: Product) -> str:
     prompts = Prompts()
+    with crowd.serving(product, SMALL, BASE_MAC) as node:
+        # The job's first turns finish the step of all its rows that the editor has interrupted.
+        by_default = rows_beside_editor(node, prompts, 200)
+
+        node.command("knobs", "set", "batch.step_share=100")
+        node.wait_until("the engine has the share", lambda: node.batch_knob("step_share") == 100)
+        at_full_share = rows_beside_editor(node, prompts, 32)
+
+    of_job = [rows for rows in by_default if rows > 1]
+    figures = f"steps of {of_job} rows among {len(by_default)}, and mostly {statistics.mode(at_full_share)} rows at a share of 100"
+    # The editor's row is missing from a step if the engine had queued that row ahead.
+    assert 0 < len(of_job) <= len(by_default) // 10 and min(of_job) >= BASE_SLOTS, figures
+    assert statistics.mode(at_full_share) == BASE_SLOTS + 1, figures
+    return figures
+
+
+def rows_beside_editor(node: Node, prompts: Prompts, tokens: int) -> list[int]:
+    """Returns the rows of each step during an editor's answer beside a job. The answer must cause no copy."""
     job = [prompts.completion(8, 1000) | BATCH | {"stream": True} for _ in range(TILE_ROWS)]
-    with crowd.serving(product, SMALL, BASE_MAC) as node, crowd.opened(node, job) as connections:
+    with crowd.opened(node, job) as connections:
         streams = [connection.getresponse() for connection in connections]
         for stream in streams:
             next(line for line in stream if line.startswith(b"data:"))
         node.device.take_evaluations()
-        with node.open("/interactive/v1/completions", prompts.completion(20, 32)) as response:
+        with node.open("/interactive/v1/completions", prompts.completion(20, tokens)) as response:
             (accounting,) = json.load(response)["pomona"]
         evaluations = node.device.take_evaluations()
 
-    shared = [step for step in drawing(evaluations) if step.chunk_rows <= BASE_SLOTS + 1]
-    joined = [step.chunk_rows for step in shared if step.chunk_rows > 1]
+    rows = [step.chunk_rows for step in drawing(evaluations) if step.chunk_rows <= BASE_SLOTS + 1]
     copied = sum(step.copied_bytes for step in evaluations)
-    figures = f"{len(shared)} of an editor's steps, some of {joined} rows, and {copied:,} bytes of copies"
-    assert len(shared) >= accounting["completion_tokens"] - 1 and copied == 0, figures
-    # The engine queues a step ahead, so rows that join one step may also stay for the next.
-    assert 0 < len(joined) <= len(shared) // 4 and statistics.mode(joined) == BASE_SLOTS + 1, figures
-    return figures
+    assert len(rows) >= accounting["completion_tokens"] - 1 and copied == 0, f"{len(rows)} steps, {copied:,} bytes of copies"
+    return rows

@@ -202,9 +202,12 @@ class Node:
         self.sense(on_battery=False)
 
     def batch_slots(self) -> int:
+        return self.batch_knob("max_slots")
+
+    def batch_knob(self, name: str) -> int:
         """Returns what the engine has reported last."""
         (own,) = json.loads(self.command("--json", "nodes"))
-        return own["report"]["engine"]["knobs"]["batch"]["max_slots"]
+        return own["report"]["engine"]["knobs"]["batch"][name]
 
     def metric(self, name: str) -> float:
         """Returns the sum over all its labels."""
