@@ -49,7 +49,7 @@ pub struct NodeFacts {
     /// While it refuses requests for lack of slots: the callers with the most requests of that class, and their numbers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub busiest_callers: Vec<(CallerId, u32)>,
-    /// Its built-in default of `batch.step_share`. Nodes before 0.9.0 send none, and have another default.
+    /// The node's built-in default of `batch.step_share`. Nodes before 0.9.0 send none, and have another default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_step_share: Option<u32>,
 }

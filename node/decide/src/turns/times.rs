@@ -35,7 +35,7 @@ pub(super) struct ModelTimes {
     pub(super) load_ended: Duration,
     /// When each class last had a request for it.
     pub(super) used: PerClass<Option<Duration>>,
-    /// The start of its present unbroken run of interactive or background requests.
+    /// The start of the model's present unbroken run of interactive or background requests.
     pub(super) busy_since: Option<Duration>,
     has_had_job_lines: bool,
     last_direct_request: Option<Duration>,

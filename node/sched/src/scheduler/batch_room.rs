@@ -1,8 +1,8 @@
 //! Limits the batch class to the KV memory that users' conversations leave. A *row* is one sequence's KV buffer.
 //!
-//! One batch sequence may always run. Each further one enters only if its row evicts no [spared](Spared) row, and is
-//! preempted when a more urgent sequence would have to evict one. The *overflow* slots beyond `GUARANTEED_BATCH_SLOTS`
-//! are also filled only while nothing more urgent runs.
+//! The first batch sequence may always run. Each further one enters only if its row evicts no [spared](Spared) row, and
+//! is preempted when a more urgent sequence would have to evict one. The *overflow* slots beyond
+//! `GUARANTEED_BATCH_SLOTS` are also filled only while nothing more urgent runs.
 
 use pomona_common::Class;
 

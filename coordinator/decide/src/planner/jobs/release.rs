@@ -132,7 +132,7 @@ impl<'a> Planning<'a> {
         };
         let has_queue =
             self.shared_replicas(model).any(|site| is_busy(site) && site.node.queued.contains(&model.name));
-        // People who queue beside an idle rented Mac may not use it.
+        // A queue beside an idle rented Mac shows that the waiting requests may not use that Mac.
         let is_unusable = |site: &Site<'a>| {
             has_queue && site.record.role == MachineRole::Rented && site.node.loaded.contains(&model.name)
         };
