@@ -158,6 +158,8 @@ fn settings(target: &Target) -> Value {
             "CLAUDE_CODE_DISABLE_AUTO_MEMORY": "1",
             // The user's own settings may log prompts to a collector.
             "CLAUDE_CODE_ENABLE_TELEMETRY": "0",
+            // Detailed tracing has the prompts and answers too, and ignores the switch above.
+            "ENABLE_BETA_TRACING_DETAILED": "0",
         },
         "effortLevel": REASONING_EFFORT,
         "permissions": {

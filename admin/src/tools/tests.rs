@@ -168,6 +168,7 @@ fn the_recipe_of_claude_clears_all_that_a_launch_unsets() {
 fn no_agent_stores_what_its_next_start_would_send_to_a_cloud() {
     for (tool, setting) in [
         (Tool::Claude, "CLAUDE_CODE_DISABLE_AUTO_MEMORY"),
+        (Tool::Claude, "ENABLE_BETA_TRACING_DETAILED"),
         (Tool::Claude, "CLAUDE_CODE_DISABLE_AGENT_VIEW"),
         (Tool::Codex, "memories.generate_memories"),
     ] {
