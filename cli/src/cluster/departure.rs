@@ -1,5 +1,6 @@
 //! Names what a departing operator has made that still works. It revokes nothing, since colleagues use those keys.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pomona_admin::keys::{self, Key};
@@ -13,6 +14,7 @@ use pomona_report::document::printable;
 use serde_json::Value;
 
 use crate::client::admin;
+use crate::terminal::format::counted;
 use crate::terminal::tables;
 
 /// A frozen coordinator must not hold up the command itself.
@@ -30,6 +32,8 @@ struct Access {
     tokens: Vec<Token>,
     grants: Vec<OperatorGrant>,
     changes: Vec<AuditRecord>,
+    /// Entries that the answering coordinator's audit log lacks.
+    missing_changes: u64,
 }
 
 impl Departure {
@@ -78,13 +82,15 @@ impl Access {
             keys,
             tokens: admin::call_within(config, LISTING_TIMEOUT, &membership::LIST_TOKENS, [])?,
             grants: admin::call_within(config, LISTING_TIMEOUT, &operators::LIST, [])?.grants,
+            missing_changes: count_missing(changes.iter().map(|entry| entry.number)),
             changes: changes.into_iter().map(|entry| entry.record).collect(),
         })
     }
 
     /// `node` is the only machine on which the grant ends, if it is only one.
     fn checklist(&self, name: &str, node: Option<NodeId>) -> Vec<String> {
-        let is_theirs = |change: &&AuditRecord| change.by.split_once('@').is_some_and(|(by, _)| by == name);
+        // An author is `NAME@NODE`, or the user's plain name on a coordinator's machine.
+        let is_theirs = |change: &&AuditRecord| change.by.split('@').next() == Some(name);
         let theirs = || self.changes.iter().filter(is_theirs);
         let mut items = Vec::new();
 
@@ -128,12 +134,28 @@ impl Access {
             }
         }
 
-        if items.is_empty() {
-            return vec![format!("The audit log has no API key, token or grant by {name} that still works.")];
+        let mut lines: Vec<_> = items.iter().map(|item| format!("  - {item}")).collect();
+        if !lines.is_empty() {
+            lines.insert(0, format!("These were made by or for {name}, and still work:"));
         }
-        let heading = format!("These were made by or for {name}, and still work:");
-        [heading].into_iter().chain(items.iter().map(|item| format!("  - {item}"))).collect()
+
+        if self.missing_changes > 0 {
+            lines.push(format!(
+                "This coordinator's audit log is incomplete: it lacks {}, so {name} may have made more. Check `pomona key \
+                 list`, `pomona token list` and `pomona operator list`.",
+                counted(self.missing_changes, "change")
+            ));
+        } else if lines.is_empty() {
+            lines.push(format!("The audit log has no API key, token or grant by {name} that still works."));
+        }
+        lines
     }
+}
+
+/// Entries are numbered from 1. A coordinator that joined later has only those that the state still had then.
+fn count_missing(numbers: impl Iterator<Item = u64>) -> u64 {
+    let present: BTreeSet<u64> = numbers.collect();
+    present.last().map_or(0, |last| last.saturating_sub(present.len() as u64))
 }
 
 /// Whether a change has made a grant, directly or through a token.
@@ -185,6 +207,7 @@ mod tests {
                 made_token("leaver2@mac-4", 3, "new"),
                 made_token("leaver@mac-2", 4, "friend"),
             ],
+            missing_changes: 0,
         }
     }
 
@@ -200,5 +223,38 @@ mod tests {
         assert_eq!(named(None), [true, false, false, false, false, true, false]);
         assert_eq!(named(Some(NodeId::from_bits(1))), [true, true, false, false, true, true, false]);
         assert!(access().checklist("lead", None)[0].starts_with("The audit log has no"));
+    }
+
+    #[test]
+    fn a_change_on_a_coordinators_machine_counts_but_not_a_similar_name() {
+        for (author, is_theirs) in
+            [("ann", true), ("ann@mini", true), ("anna", false), ("node:ann", false), ("ben@ann", false)]
+        {
+            let mut access = access();
+            access.changes[0].by = author.into();
+
+            assert_eq!(
+                access.checklist("ann", None).concat().contains("operator spare"),
+                is_theirs,
+                "{author}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_incomplete_log_gives_no_all_clear() {
+        for (numbers, missing) in
+            [(&[][..], 0), (&[1, 2, 3], 0), (&[1, 2, 2, 3], 0), (&[45, 46], 44), (&[1, 2, 5], 2)]
+        {
+            assert_eq!(count_missing(numbers.iter().copied()), missing, "{numbers:?}");
+        }
+
+        for name in ["lead", "leaver"] {
+            let checklist = Access { missing_changes: 44, ..access() }.checklist(name, None).concat();
+            assert!(
+                checklist.contains("lacks 44 changes") && !checklist.contains("has no API key"),
+                "{checklist}"
+            );
+        }
     }
 }
