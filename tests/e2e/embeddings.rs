@@ -1,6 +1,7 @@
 //! Embeddings and reranking by the cluster's own engines, on a tiny BERT.
 
-use std::time::Duration;
+use std::io::Write;
+use std::net::TcpStream;
 
 use pomona_common::{ModelTask, limits};
 use pomona_tests::batches::create_key;
@@ -205,27 +206,56 @@ fn an_unplugged_laptop_embeds_an_unmarked_list_unless_it_is_hot() {
     let batch_key = create_key(&laptop, "index", &["--allow-class", "batch"]);
 
     let own = laptop.node;
-
-    // The class that a list has run in. A refused list is tried again for two minutes, so the client leaves before.
-    let class = |port: u16, path: &str, key: &str| {
-        let request = agent().post(format!("http://127.0.0.1:{port}{path}"));
-        let request = request.config().timeout_global(Some(Duration::from_secs(3))).build();
-        let body = json!({ "model": "embedding", "input": texts(9) });
-        let response = request.header("authorization", format!("Bearer {key}")).send_json(body).ok()?;
-        (response.status() == 200).then(|| response.headers()["x-pomona-class"].to_str().unwrap().to_owned())
-    };
-    eventually("a search is answered", SOON, || {
-        post_to(laptop.node, "/v1/embeddings", &json!({ "model": "embedding", "input": "a" })).0 == 200
-    });
-    eventually("heat refuses the list", SOON, || class(own, "/v1/embeddings", "none").is_none());
+    let search = || post_to(own, "/v1/embeddings", &json!({ "model": "embedding", "input": "a" })).0 == 200;
+    eventually("a search is answered", SOON, search);
+    let is_held_back_by_heat = || is_held_back(own, "/v1/embeddings", "none", || assert!(search()));
+    eventually("heat holds the list back", SOON, is_held_back_by_heat);
 
     laptop.script_sensors(&readings("nominal"));
+    let runs_in_background = |path: &str| {
+        let request = agent().post(format!("http://127.0.0.1:{own}{path}"));
+        let response = request.send_json(json!({ "model": "embedding", "input": texts(9) })).unwrap();
+        response.status() == 200 && response.headers()["x-pomona-class"] == "background"
+    };
     for path in ["/v1/embeddings", "/api/embed"] {
-        eventually("the list runs as background work", SOON, || {
-            class(own, path, "none").as_deref() == Some("background")
-        });
+        eventually("the list runs as background work", SOON, || runs_in_background(path));
     }
-    assert_eq!(class(laptop.node, "/batch/v1/embeddings", "none"), None);
-    assert_eq!(class(laptop.node, "/v1/embeddings", &batch_key), None);
-    assert_eq!(class(laptop.coordinator, "/v1/embeddings", "none"), None);
+
+    for (path, key) in [("/batch/v1/embeddings", "none"), ("/v1/embeddings", batch_key.as_str())] {
+        let unmarked_list = || assert!(runs_in_background("/v1/embeddings"));
+        assert!(is_held_back(own, path, key, unmarked_list), "{path}");
+    }
+
+    let list = json!({ "model": "embedding", "input": texts(9) });
+    let (status, answer) = post_to(laptop.coordinator, "/v1/embeddings", &list);
+    assert!(status == 503 && answer.to_string().contains("no target of batch requests"), "{status} {answer}");
+}
+
+/// Whether a list is still unanswered after later requests have had their answers. A refused list is tried again for two
+/// minutes, so its client leaves then, and the endpoint counts it as left.
+fn is_held_back(port: u16, path: &str, key: &str, later_request: impl Fn()) -> bool {
+    let count = |series: &str, label: &str| -> u64 {
+        let metrics = get_from(port, "/metrics").1;
+        let lines = metrics.lines().filter(|line| line.starts_with(series) && line.contains(label));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    };
+    let admitted = || count("pomona_requests_total{", "");
+    let ended = || count("pomona_request_outcomes_total{", "");
+    let left = || count("pomona_request_outcomes_total{", "outcome=\"left\"");
+    let (admitted_before, left_before) = (admitted(), left());
+
+    let body = json!({ "model": "embedding", "input": texts(9) }).to_string();
+    let mut client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    let head = format!("POST {path} HTTP/1.1\r\nhost: 127.0.0.1:{port}\r\nauthorization: Bearer {key}\r\n");
+    write!(client, "{head}content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+        .unwrap();
+    eventually("the list is admitted", SOON, || admitted() > admitted_before);
+
+    for _ in 0..3 {
+        later_request();
+    }
+    drop(client);
+
+    eventually("all requests have ended", SOON, || ended() >= admitted());
+    left() > left_before
 }
