@@ -3,6 +3,7 @@
 pub mod clocks;
 pub mod cluster;
 pub mod machines;
+pub mod replicas;
 #[cfg(test)]
 mod tests;
 

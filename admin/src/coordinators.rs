@@ -79,11 +79,26 @@ pub struct CoordinatorStatus {
     /// The coordinator whose notice has retired it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removed_by: Option<u64>,
+    /// Whether it was restored, and has waited for the others for 10 s. Those up to 0.8.0 do not tell.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub waits: bool,
+    /// The parts of its state that differ from the answering coordinator's at one log index, such as "API keys".
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub differs_in: Vec<String>,
+    /// Only for the answering coordinator: the words of another one that refuses it as a duplicate, while it has no quorum.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub duplicate: Option<String>,
 }
 
 impl CoordinatorStatus {
-    /// Whether it is in reach and can write, as it must to count for a quorum.
+    /// Whether it is in reach, can write and does not wait, as it must to count for a quorum.
     pub fn takes_part(&self) -> bool {
-        (self.this || self.connected) && self.stopped.is_none()
+        (self.this || self.connected) && self.stopped.is_none() && !self.waits
     }
+}
+
+/// Whether a majority of the voters takes part.
+pub fn has_quorum(coordinators: &[CoordinatorStatus]) -> bool {
+    let voters = || coordinators.iter().filter(|one| one.votes);
+    2 * voters().filter(|one| one.takes_part()).count() > voters().count()
 }

@@ -72,6 +72,18 @@ pub struct Status {
     /// For operators, while requests are refused for lack of slots.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_caller: Option<BusiestCaller>,
+    /// Only from a leader with a quorum.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nodes_ahead: Vec<NodeAhead>,
+}
+
+/// One of the team's nodes that has its API keys from a later state than the leader's, and so ignores the leader's.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeAhead {
+    pub name: String,
+    /// Seconds for which the leader has been behind it.
+    pub for_s: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +119,9 @@ pub struct TeamEndpoint {
     /// Whether a new coordinator opens its endpoint too, unless it is a laptop.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_passed_on: bool,
+    /// Names of the coordinators that are unreachable, or too old to tell whether their endpoints are open.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unknown_on: Vec<String>,
 }
 
 /// Raft state of the coordinator that answers.
@@ -222,6 +237,11 @@ impl Status {
         self.raft.number > 0 && !self.raft.member
     }
 
+    /// Whether the coordinator that answers was removed or is a duplicate. Nodes have no sessions with it then.
+    pub fn is_of_suspended_coordinator(&self) -> bool {
+        self.is_of_removed_coordinator() || self.coordinators.iter().any(|one| one.duplicate.is_some())
+    }
+
     /// Whether the cluster lacks nothing but its first model.
     pub fn is_fresh(&self) -> bool {
         let is_connected = self.nodes.iter().any(|node| node.connected);
@@ -269,6 +289,7 @@ impl Status {
             full_ledger: None,
             filling_ledger: None,
             busiest_caller: None,
+            nodes_ahead: Vec::new(),
         }
     }
 }

@@ -14,4 +14,5 @@ mod leases;
 pub(crate) mod membership;
 mod node_add;
 pub(crate) mod node_commands;
+pub(crate) mod revocation;
 mod usage_copy;

@@ -158,6 +158,16 @@ impl StateFolder {
         self.authority().join("listen-tls")
     }
 
+    /// Shows that the coordinator has had databases. It lies outside their folder, so that it outlasts their loss.
+    pub fn has_run_marker(&self) -> PathBuf {
+        self.authority().join("has-run")
+    }
+
+    /// Records which database the coordinator's last start found missing or damaged.
+    pub fn lost_state_record(&self) -> PathBuf {
+        self.authority().join("lost-state")
+    }
+
     pub fn coordinator(&self) -> PathBuf {
         self.root.join("coordinator")
     }

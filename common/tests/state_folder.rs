@@ -44,6 +44,8 @@ fn the_layout_is_the_released_one() {
         (state.authority_cluster_id(), "cluster/cluster"),
         (state.coordinator_number(), "cluster/number"),
         (state.coordinator_tls_record(), "cluster/listen-tls"),
+        (state.has_run_marker(), "cluster/has-run"),
+        (state.lost_state_record(), "cluster/lost-state"),
         (state.coordinator(), "coordinator"),
         (state.raft_log(), "coordinator/log.redb"),
         (state.raft_state(), "coordinator/state.redb"),

@@ -146,12 +146,11 @@ async fn current(admin: &Admin) -> Result<Arc<ClusterState>, AdminError> {
 
 /// Coordinators that were given up together may still have a quorum among themselves.
 fn require_member(admin: &Admin) -> Result<(), AdminError> {
-    if admin.backend.is_removed() {
-        Err(no_quorum(
-            "this coordinator was removed from the cluster, so nothing was changed: see `pomona status`",
-        ))
-    } else {
-        Ok(())
+    match admin.backend.suspension() {
+        Some(suspension) => {
+            Err(no_quorum(format!("{suspension}, so nothing was changed: see `pomona status`")))
+        }
+        None => Ok(()),
     }
 }
 

@@ -8,7 +8,7 @@ pub(crate) mod sent_state;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pomona_api::Backend;
+use pomona_api::{Backend, Suspension};
 use pomona_common::machine::report::NodeReport;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
@@ -41,7 +41,14 @@ const HELLO_GRACE: Duration = Duration::from_millis(200);
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time in which calls may end after this coordinator's removal, such as the command that has removed it.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
-pub(crate) const REMOVED: &str = "the coordinator was removed, and refuses all requests";
+
+/// The words with which a suspended coordinator ends a node's session.
+pub(crate) fn refusal_while(suspension: Suspension) -> &'static str {
+    match suspension {
+        Suspension::Removed => "the coordinator was removed, and refuses all requests",
+        Suspension::Duplicate => "the coordinator is a duplicate, and refuses all requests",
+    }
+}
 
 /// Serves a node until its session ends.
 pub(crate) async fn serve(
@@ -72,7 +79,10 @@ pub(crate) async fn serve(
             biased;
             why = refused() => Err(LinkError::refusal(why.to_owned())),
             () = async { backend.removal.known().await; tokio::time::sleep(REMOVAL_GRACE).await } => {
-                Err(LinkError::Refused(REMOVED.into()))
+                Err(LinkError::Refused(refusal_while(Suspension::Removed).into()))
+            }
+            () = backend.duplicate_refusal.suspended() => {
+                Err(LinkError::Refused(refusal_while(Suspension::Duplicate).into()))
             }
             outcome = exchange_messages(id, session.clone(), hello, backend, authority, peers) => outcome,
         },
@@ -210,6 +220,9 @@ fn unsent(
     let report = connected.snapshot().report.clone().filter(|_| is_member);
     if let Some(report) = &report {
         sent.recall_to_plan(state, report.reached_generation);
+    }
+    if let Some(position) = connected.snapshot().facts.keys_position {
+        sent.repeat_ignored_keys(state, position);
     }
     updates.extend(sent.updates(state, id, number));
     updates.extend(report.and_then(|report| sent.comfort(state, id, &report.machine.chip)));

@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod duplicate;
+pub(crate) mod duplicate_refusal;
 pub(crate) mod endpoint_offer;
 pub(crate) mod members;
 pub(crate) mod peers;

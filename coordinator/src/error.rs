@@ -9,7 +9,15 @@ use pomona_link::https::TlsError;
 use pomona_raft::RaftError;
 
 /// The remedy for [`CoordinatorError::Duplicate`].
-pub const COPY_REMEDY: &str = "to keep both machines, run `pomona token create` on that one, and here the line that it prints, with --replace; to move the coordinator here, run `pomona down` there, and start this one again";
+pub const COPY_REMEDY: &str = "to keep both machines, run `pomona token create` on that one, and here the line that it prints, with --replace; to move the coordinator here, run `pomona uninstall` there, so that it stays off after a boot, and start this one again";
+
+/// A database of a coordinator that has run is missing, empty or damaged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("this machine's coordinator has lost its state, as {problem}: {remedy}")]
+pub struct LostState {
+    pub problem: String,
+    pub remedy: String,
+}
 
 /// Why a coordinator does not start.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +38,12 @@ pub enum CoordinatorError {
     },
     #[error("this folder is a copy of coordinator {number}, which runs at {address} already: {COPY_REMEDY}")]
     Duplicate { number: u64, address: SocketAddr },
+    #[error(transparent)]
+    Lost(LostState),
+    #[error(
+        "this machine has no coordinator with a cluster's state, so nothing was changed: recover another one, or restore a backup"
+    )]
+    NothingToRecover,
     /// Keys or sockets of the cluster.
     #[error(transparent)]
     Link(#[from] LinkError),

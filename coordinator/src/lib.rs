@@ -8,6 +8,7 @@ mod awake;
 mod batches;
 mod control;
 mod coordinators;
+mod databases;
 mod dispatch;
 mod endpoint;
 mod error;
@@ -69,11 +70,14 @@ const RESTORE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after the disk has refused the end of a catch-up.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-pub use error::{COPY_REMEDY, CoordinatorError};
+pub use databases::{is_still_lost, lost_state};
+pub use error::{COPY_REMEDY, CoordinatorError, LostState};
 pub use membership::authority::{FOUNDER, authority_folder, open_authority};
 pub use pomona_raft::{LogPosition, STORED, check_databases};
 pub use ports::listening::{apply_listen_choices, store_listen_choice};
-pub use recover::{RecoveryObstacle, find_obstacle, find_serving_peer, recover, stored_state};
+pub use recover::{
+    RecoveryObstacle, Survivor, find_obstacle, find_serving_peer, is_known_as_removed, recover, stored_state,
+};
 
 pub struct Coordinator {
     replica: Replica,
@@ -107,7 +111,7 @@ async fn catch_up(replica: Replica) {
             tokio::time::sleep(RESTORE_WARNING_INTERVAL).await;
             tracing::warn!(
                 lasting = true,
-                "still waiting for the other coordinators; if they are lost for good, run `pomona coordinator recover`"
+                "still waiting for the other coordinators; `pomona status` says what to do if one is lost for good"
             );
         }
     };
@@ -168,7 +172,8 @@ impl Coordinator {
         let cluster_folder = state.authority();
         let number = coordinator_credentials::read_number(&cluster_folder)?;
         let folder = state.coordinator();
-        fs::create_dir_all(&folder).map_err(state_error(&folder))?;
+        let has_never_been_member = async |own| recover::has_never_been_member(config, own).await;
+        Box::pin(databases::create_at_first_start(&state, has_never_been_member)).await?;
         let port = HttpPort::open(config, &authority, &machine.0)?;
         let id = number.unwrap_or(FOUNDER);
         let identity = authority.issue(Role::Coordinator(id))?;
@@ -179,7 +184,9 @@ impl Coordinator {
         let admin = pomona_admin::Client::new(state.admin_socket(), "handover");
         let removal = OwnRemoval::open(cluster_folder.clone());
         let peers = Peers::new((id, removal), endpoint.clone(), &known, ledger, open_blobs(config)?, admin);
-        let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await?;
+        let replica = Replica::start(ReplicaConfig { id, folder }, peers.clone()).await;
+        let replica = replica.map_err(|error| databases::explain(&state, error))?;
+        let _ = fs::remove_file(state.lost_state_record());
         let original = duplicate::find_original(&endpoint, &replica).await;
         // A service's error reaches only its log, so commands read the cause from the folder.
         coordinator_credentials::write_original(&cluster_folder, original)?;
@@ -235,7 +242,7 @@ impl Coordinator {
         let usage = UsageLog::start(&usage).map_err(state_error(&usage))?;
         let clouds = Arc::new(Clouds::open(&config.clouds, replica.clone()));
         Ok(Arc::new(CoordinatorBackend::new(
-            (replica.clone(), peers.own_removal().clone()),
+            (replica.clone(), peers.own_removal().clone(), peers.duplicate_refusal().clone()),
             Arc::new(Sessions::new(config.copy_on_demand, peers.flows().clone())),
             (access, usage),
             clouds,
@@ -268,6 +275,8 @@ impl Coordinator {
         tasks.spawn(members::announce(replica.clone(), announcement, peers.clone(), stop.clone()));
         tasks.spawn(until_stop(stop, peers.own_removal().clone().run(replica.clone())));
         tasks.spawn(until_stop(stop, peers.clone().poll_removals()));
+        tasks.spawn(until_stop(stop, peers.duplicate_refusal().clone().run(replica.clone())));
+        tasks.spawn(until_stop(stop, databases::keep_marker_current(config.state_folder(), replica.clone())));
         tasks.spawn(members::follow_records(replica.clone(), stop.clone()));
     }
 

@@ -1,5 +1,6 @@
 //! Recovery without a majority of the coordinators.
 
+use std::cmp::Reverse;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
@@ -8,10 +9,12 @@ use pomona_cluster_config::Config;
 use pomona_decide::{Audited, ClusterState, Command};
 use pomona_link::coordinator_credentials::{self, RemovalState};
 use pomona_link::{Authority, CloseCode, Endpoint, Purpose, Role, Session};
+use pomona_raft::LogEnd;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin::audit::record_of;
 use crate::coordinators::raft_link;
+use crate::databases;
 use crate::error::CoordinatorError;
 use crate::membership::authority::{FOUNDER, authority_folder};
 use crate::membership::epoch;
@@ -24,21 +27,50 @@ const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Numbers that a recovery gives up at least, also if the machine's clock is far behind.
 const MIN_SKIPPED_NUMBERS: u64 = 100;
 
-/// A running coordinator beside which a recovery would make a second cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A running coordinator beside which a recovery would make a second cluster, or lose changes. Ordered with the
+/// most telling first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RecoveryObstacle {
     /// The stopped coordinator is a copy of it.
     Original,
     HasRemovedThis,
     HasQuorum,
+    HasNewerLog {
+        end: Reverse<LogEnd>,
+        number: u64,
+    },
+    /// It is connected, but does not say where its log ends.
+    HasUnknownLog,
 }
 
-/// Asks the coordinators that this machine's stopped one knows. `state` is the stopped one's.
-pub async fn find_obstacle(
-    config: &Config,
-    own: u64,
-    state: &ClusterState,
-) -> Option<(SocketAddr, RecoveryObstacle)> {
+/// This machine's stopped coordinator, with whole databases.
+pub struct Survivor {
+    pub number: u64,
+    pub state: ClusterState,
+    log_end: LogEnd,
+}
+
+impl Survivor {
+    /// # Errors
+    /// The coordinator runs, has never had a cluster's state, or has lost it.
+    pub fn read(config: &Config) -> Result<Self, CoordinatorError> {
+        let folder = config.state_folder();
+        if !databases::has_run(&folder)? {
+            return Err(CoordinatorError::NothingToRecover);
+        }
+
+        let log_end = pomona_raft::stored_log_end(&folder.coordinator());
+        let log_end = log_end.map_err(|error| databases::explain(&folder, error))?;
+        let (number, state) = stored_state(config)?;
+        state.cluster.ok_or(CoordinatorError::NothingToRecover)?;
+        Ok(Self { number, state, log_end })
+    }
+}
+
+/// Asks the coordinators that this machine's stopped one knows.
+pub async fn find_obstacle(config: &Config, survivor: &Survivor) -> Option<(SocketAddr, RecoveryObstacle)> {
+    let (own, state) = (survivor.number, &survivor.state);
+
     // First, because the others would take a probe under the original's number for the original.
     if let Some(address) = state.coordinators.get(&own).and_then(|record| record.address)
         && let Some(probe) = Probe::dial(config, own, address).await
@@ -62,10 +94,36 @@ pub async fn find_obstacle(
         match probe.session.close_code() {
             _ if probe.peer == own => Some(RecoveryObstacle::Original),
             Some(CloseCode::RemovedCoordinator) => Some(RecoveryObstacle::HasRemovedThis),
-            _ => None,
+            _ => match raft_link::ask_log(&probe.session).await.map(|log| log.end()) {
+                Some(end) if end <= survivor.log_end => None,
+                Some(end) => Some(RecoveryObstacle::HasNewerLog { end: Reverse(end), number: probe.peer }),
+                None => probe.session.is_open().then_some(RecoveryObstacle::HasUnknownLog),
+            },
         }
     })
     .await
+    .into_iter()
+    .min_by_key(|(_, obstacle)| *obstacle)
+}
+
+/// Whether the coordinator at this address refuses this machine's stopped one as removed.
+pub async fn is_known_as_removed(config: &Config, own: u64, address: SocketAddr) -> bool {
+    let Some(probe) = Probe::dial(config, own, address).await else {
+        return false;
+    };
+
+    let _ = timeout(QUORUM_TIMEOUT, probe.session.ended()).await;
+    let is_removed = probe.session.close_code() == Some(CloseCode::RemovedCoordinator);
+    probe.close().await;
+    is_removed
+}
+
+/// Whether a coordinator answers, and none has `own` in its membership, which a coordinator enters at its first start.
+pub(crate) async fn has_never_been_member(config: &Config, own: u64) -> bool {
+    let has_member = async |probe: &Probe| Some(raft_link::ask_log(&probe.session).await?.has_member(own));
+    let answers = ask_peers(config, own, &ClusterState::default(), has_member).await;
+
+    !answers.is_empty() && answers.iter().all(|(_, has_member)| !has_member)
 }
 
 /// The address of a coordinator that serves, and still counts this machine's stopped one as a member.
@@ -73,16 +131,16 @@ pub async fn find_serving_peer(config: &Config, own: u64, state: &ClusterState) 
     let serves = async |probe: &Probe| {
         raft_link::ask_removal(&probe.session).await.filter(|removal| *removal == RemovalState::Member)
     };
-    ask_peers(config, own, state, serves).await.map(|(address, _)| address)
+    ask_peers(config, own, state, serves).await.first().map(|(address, _)| *address)
 }
 
-/// The first finding at any known coordinator that `state` has not removed.
+/// The findings at all known coordinators that `state` has not removed.
 async fn ask_peers<T>(
     config: &Config,
     own: u64,
     state: &ClusterState,
     ask: impl AsyncFn(&Probe) -> Option<T>,
-) -> Option<(SocketAddr, T)> {
+) -> Vec<(SocketAddr, T)> {
     let mut addresses =
         coordinator_credentials::read_coordinators(&authority_folder(config)).unwrap_or_default();
     addresses.extend(state.coordinator_addresses().into_iter().map(|(_, address)| address));
@@ -95,7 +153,7 @@ async fn ask_peers<T>(
         probe.close().await;
         Some((address, found?))
     };
-    join_all(addresses.into_iter().map(finding)).await.into_iter().flatten().next()
+    join_all(addresses.into_iter().map(finding)).await.into_iter().flatten().collect()
 }
 
 /// A session under the stopped coordinator's number, which answers no calls.
@@ -154,5 +212,7 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
 /// It runs, or its files cannot be read.
 pub fn stored_state(config: &Config) -> Result<(u64, ClusterState), CoordinatorError> {
     let number = coordinator_credentials::read_number(&authority_folder(config))?.unwrap_or(FOUNDER);
-    Ok((number, pomona_raft::stored_state(&config.state_folder().coordinator())?))
+    let folder = config.state_folder();
+    let state = pomona_raft::stored_state(&folder.coordinator());
+    Ok((number, state.map_err(|error| databases::explain(&folder, error))?))
 }

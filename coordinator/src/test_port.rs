@@ -59,6 +59,7 @@ impl Port {
         let own = (1, OwnRemoval::open(folder.clone()));
         let peers =
             Peers::new(own, self.endpoint.clone(), &[], ledger, blobs, pomona_admin::Client::new("", ""));
+        pomona_raft::create_databases(&folder).unwrap();
         let replica = Replica::start(ReplicaConfig { id: 1, folder }, peers.clone()).await;
         (peers, replica.unwrap())
     }

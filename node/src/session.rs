@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::{KnobSet, ModelName, ModelRecord, NodeId, StoreKey};
+use pomona_keys::KeyCache;
 use pomona_link::{
     CERTIFICATE_LIFE, CloseCode, Dialler, FrameReceiver, FrameSender, Identity, LinkError, Purpose, Session,
     renew,
@@ -271,7 +272,7 @@ impl SessionContext {
                     }
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
-                    send_report(send, &reported, &self.supervisor, &self.requests.ingress.share, coordinators).await?;
+                    send_report(send, &reported, &self.supervisor, &self.requests.ingress.share, coordinators, &self.keys).await?;
                 }
             }
         }
@@ -458,11 +459,13 @@ async fn send_report(
     supervisor: &Supervisor,
     share: &ShareGate,
     coordinators: &Coordinators,
+    keys: &Keys,
 ) -> Result<(), LinkError> {
     let declines = *share.declines().borrow();
     let mut facts = supervisor.view().borrow().facts();
     facts.request_outcomes.clone_from(&reported.request_outcomes);
     facts.copy_epoch = coordinators.copy_epoch();
+    facts.keys_position = Some(keys.read(KeyCache::position));
 
     // First, because the planner acts on a session's first report.
     send.send(&NodeMessage::Declines(declines)).await?;

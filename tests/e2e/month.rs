@@ -345,4 +345,12 @@ fn a_new_coordinator_opens_no_endpoint_that_the_team_did_not_open() {
 
     // The earlier coordinators have decided once, and do not follow the first one now.
     assert_eq!(addresses.map(|address| is_open(&outsider, address)), [false; 3]);
+
+    open_with_tls(&second);
+    eventually("the first knows of both endpoints", SOON, || {
+        first.json(&["status"])["team"]["urls"][1].is_string()
+    });
+    let printed = run(&first, "listen --http --off");
+    assert!(printed.contains(&format!("still reaches https://{}:", addresses[0])), "{printed}");
+    assert!(is_open(&outsider, addresses[0]), "another Mac's endpoint is closed");
 }

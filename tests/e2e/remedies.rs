@@ -3,13 +3,16 @@
 
 mod callers;
 mod coordinators;
+mod copied_macs;
 mod copies;
 mod former_coordinators;
 mod inventory;
 mod local_network;
+mod lost_state;
 mod machine;
 mod models;
 mod network;
 mod nodes;
+mod replicas;
 mod services;
 mod warning;

@@ -20,6 +20,7 @@ pub use random::Random;
 pub use stored_model::ModelWeights;
 pub mod batches;
 pub mod case_insensitive;
+pub mod databases;
 pub mod encoder_folder;
 pub mod file_server;
 mod host;

@@ -7,7 +7,8 @@ use pomona_common::{MachineRole, ModelName};
 
 use super::Item;
 use super::Severity::{Bad, Warn};
-use crate::coordinators::CoordinatorStatus;
+use super::replicas::{QUIET_BEHIND_S, differing_replicas, nodes_ahead, own_duplicate, waiting_coordinators};
+use crate::coordinators::{CoordinatorStatus, has_quorum};
 use crate::placement::LastCopy;
 use crate::readiness::{UnavailableModel, has_failed};
 use crate::shell_word;
@@ -110,15 +111,23 @@ pub fn removed_but_running(status: &Status) -> Vec<Item> {
     status.removed_but_running.iter().map(item).collect()
 }
 
-/// Coordinators that were removed, cannot write, are too far or missing, and the lack of a leader.
+/// Coordinators that were removed, lack the leader's state, cannot write, are too far or missing, and the lack of a leader.
 pub fn coordinators(status: &Status) -> Vec<Item> {
     // Advice to start the others would lead to a second cluster.
     if status.is_of_removed_coordinator() {
         return Vec::from_iter(own_removal(status));
     }
-    let (listed, ledger) = (&status.coordinators, Vec::from_iter(full_ledger(status)));
-    [raft(status), missing_coordinators(listed), retired_peers(listed), removed_but_running(status), ledger]
-        .concat()
+    let listed = &status.coordinators;
+    if let Some(duplicate) = own_duplicate(listed) {
+        return vec![duplicate];
+    }
+
+    let mut items = [waiting_coordinators(listed), differing_replicas(listed)].concat();
+    items.extend(nodes_ahead(status, QUIET_BEHIND_S));
+    items.extend([raft(status), missing_coordinators(listed), retired_peers(listed)].concat());
+    items.extend(removed_but_running(status));
+    items.extend(full_ledger(status));
+    items
 }
 
 /// Coordinators that cannot write, distances beyond Raft's time limits, and the lack of a leader.
@@ -176,10 +185,8 @@ pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
 
 /// The voters that the answering coordinator does not reach.
 pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
-    let voters: Vec<_> = coordinators.iter().filter(|one| one.votes).collect();
-    let writing = voters.iter().filter(|one| one.takes_part()).count();
     let (severity, effect) =
-        if 2 * writing > voters.len() { (Warn, "") } else { (Bad, ", so there is no quorum") };
+        if has_quorum(coordinators) { (Warn, "") } else { (Bad, ", so there is no quorum") };
     let item = |CoordinatorStatus { number, name, .. }: &CoordinatorStatus| {
         Item::new(
             severity,
@@ -187,13 +194,13 @@ pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
             format!("start it, or run `pomona doctor` on {name}"),
         )
     };
-    let missing = voters.into_iter().filter(|one| !one.this && !one.connected);
+    let missing = coordinators.iter().filter(|one| one.votes && !one.this && !one.connected);
     missing.map(item).collect()
 }
 
 /// Why the cluster is not ready. One that only lacks its first model has no problem.
 pub fn not_ready(status: &Status) -> Vec<Item> {
-    if status.is_fresh() || status.is_of_removed_coordinator() {
+    if status.is_fresh() || status.is_of_suspended_coordinator() {
         return Vec::new();
     }
     let item = |model: &UnavailableModel| {

@@ -192,7 +192,9 @@ fn not_running(config: &Config) -> String {
         RemovalState::Member => {}
     }
 
-    if let Some(address) = machine.original_coordinator() {
+    if let Some(lost) = machine.lost_state() {
+        lost.to_string()
+    } else if let Some(address) = machine.original_coordinator() {
         format!(
             "this machine's coordinator did not start, as its state folder is a copy of the one at {address}: {}",
             pomona_coordinator::COPY_REMEDY

@@ -11,8 +11,7 @@ use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::BatchOwner;
 use pomona_common::policy::spending::IngressId;
-use pomona_coordinator::RecoveryObstacle;
-use pomona_decide::ClusterState;
+use pomona_coordinator::{RecoveryObstacle, Survivor};
 use pomona_link::coordinator_credentials;
 use pomona_link::coordinator_credentials::RemovalState;
 
@@ -95,9 +94,11 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
     };
     let state = match (coordinator.this, coordinator.connected) {
         (true, _) if coordinator.stopped.is_some() => "this one, stopped writing",
+        (true, _) if coordinator.waits => "this one, waiting",
         (true, _) => "this one",
         (false, true) if coordinator.stopped.is_some() => "stopped writing",
         (false, true) if coordinator.retired == Some(true) => "retired",
+        (false, true) if coordinator.waits => "waiting",
         (false, true) => "up",
         (false, false) => "unreachable",
     };
@@ -139,13 +140,14 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
     if Machine::of(config).serves_admin() {
         bail!("stop this machine's coordinator first, and start it again afterwards");
     }
-    if let Ok((own, state)) = pomona_coordinator::stored_state(config) {
-        refuse_second_cluster(config, own, &state)?;
-        job_losses::announce(&BatchData::of(&state, |owner| {
-            matches!(owner, BatchOwner::Keyless(IngressId::Coordinator(number))
-                if number != own && state.node_beside(number).is_none())
-        }));
-    }
+
+    let survivor = Survivor::read(config)?;
+    refuse_second_cluster(config, &survivor)?;
+    job_losses::announce(&BatchData::of(&survivor.state, |owner| {
+        matches!(owner, BatchOwner::Keyless(IngressId::Coordinator(number))
+            if number != survivor.number && survivor.state.node_beside(number).is_none())
+    }));
+
     let question = "The other coordinators are removed permanently, and changes that only they have are lost. Continue? [y/N] ";
     if !yes {
         require_yes(question)?;
@@ -167,15 +169,18 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A recovery of a removed coordinator would serve old keys beside the real cluster.
-fn refuse_second_cluster(config: &Config, own: u64, state: &ClusterState) -> anyhow::Result<()> {
-    if Machine::of(config).removal() == RemovalState::Removed || state.has_removed_coordinator(own) {
+/// A recovery of a removed or outdated coordinator would serve old keys beside the real cluster.
+fn refuse_second_cluster(config: &Config, survivor: &Survivor) -> anyhow::Result<()> {
+    let state = &survivor.state;
+    if Machine::of(config).removal() == RemovalState::Removed
+        || state.has_removed_coordinator(survivor.number)
+    {
         bail!(
             "this machine's coordinator was removed, so nothing was changed: recover another one, or restore a backup"
         );
     }
 
-    let found = runtime::current_thread()?.block_on(pomona_coordinator::find_obstacle(config, own, state));
+    let found = runtime::current_thread()?.block_on(pomona_coordinator::find_obstacle(config, survivor));
     match found {
         Some((address, RecoveryObstacle::HasRemovedThis)) => bail!(
             "the cluster runs at {address}, and has removed this coordinator, so nothing was changed: `pomona up`, and \
@@ -188,6 +193,17 @@ fn refuse_second_cluster(config: &Config, own: u64, state: &ClusterState) -> any
         Some((address, RecoveryObstacle::Original)) => bail!(
             "this state folder is a copy of the coordinator that runs at {address}, so nothing was changed: {}",
             pomona_coordinator::COPY_REMEDY
+        ),
+        Some((address, RecoveryObstacle::HasNewerLog { number, .. })) => {
+            let name = state.coordinators.get(&number).map_or("its machine", |record| record.name.as_str());
+            bail!(
+                "coordinator {number} at {address} has a newer log, whose changes a recovery here would lose, so nothing \
+                 was changed: run `pomona down` and `pomona coordinator recover` on {name} instead"
+            )
+        }
+        Some((address, RecoveryObstacle::HasUnknownLog)) => bail!(
+            "the coordinator at {address} runs, but does not say whether its log is newer, so nothing was changed: run \
+             this again, or stop that one to give up its changes"
         ),
         None => Ok(()),
     }

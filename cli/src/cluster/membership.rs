@@ -13,6 +13,7 @@ use crate::arguments::{CreateToken, TokenCommand};
 use crate::client::admin::{self, call, reply};
 use crate::cluster::departure::Departure;
 use crate::cluster::lan::is_private;
+use crate::cluster::revocation::warn_of_outdated_machines;
 use crate::cluster::{dial, job_losses, last_copies, leases};
 use crate::configure::listen;
 use crate::host::machine::Machine;
@@ -32,6 +33,7 @@ pub(crate) fn token(config: &Config, command: &TokenCommand, json: bool) -> anyh
         TokenCommand::Revoke { id } => {
             call(config, &api::REVOKE_TOKEN, [id], &())?;
             tables::say("The token is revoked.");
+            warn_of_outdated_machines(config);
         }
     }
     Ok(())
@@ -223,6 +225,7 @@ pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<(
     };
     tables::say(&format!("{node} is removed, and its identity is revoked. {way_back}"));
     departure.report();
+    warn_of_outdated_machines(config);
     Ok(())
 }
 

@@ -1,19 +1,23 @@
 //! `pomona listen`: moves this machine's coordinator between loopback and the network, and turns its TLS on or off.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pomona_admin::membership::{self as api, ListenRequest, Listener};
+use pomona_admin::status::{STATUS, TeamEndpoint};
 use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
 
 use crate::arguments::Listen;
-use crate::client::admin::call;
+use crate::client::admin::{self, call};
 use crate::host::machine::Machine;
 use crate::host::network_check;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::terminal::tables;
 
+/// The change is done, so a frozen coordinator must not hold up the command.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_COORDINATOR: &str = "this machine has no coordinator, and nodes need no open port: run `pomona listen` on the coordinator's machine";
 const NODE_TLS: &str = "this machine has no coordinator: to open the team's endpoint, run this on the coordinators' machines, which `pomona coordinator list` names. For TLS at this node's own endpoint, run `pomona config set tls.issuer cluster`, and restart";
 const NO_ADDRESS: &str = "This machine has no IPv4 address for others to use: connect it to a network";
@@ -47,18 +51,49 @@ pub(crate) fn run(config: &Config, options: &Listen, json: bool) -> anyhow::Resu
     if options.tls && own_files.is_some() && own_files != running.tls.source_of(HttpEndpoint::Coordinator) {
         lines.push("Your own certificate is served after a restart.".to_owned());
     }
+    let still_open = if options.http && options.off { open_endpoints(config) } else { Vec::new() };
     if json {
+        still_open.iter().for_each(|line| tables::inform(line));
         let of_http = address.filter(|_| options.http);
         let url = of_http.map(|address| format!("{}://{address}/v1", running.scheme(address)));
         tables::print_json(&serde_json::json!({ "address": address, "url": url }));
     } else {
-        tables::say(&lines.join("\n"));
+        tables::say(&[lines, still_open].concat().join("\n"));
     }
     if address.is_some() && !options.http && !options.off {
         network_check::wait_for_first(config);
         network_check::warn(config);
     }
     Ok(())
+}
+
+/// Lines about the endpoints that other machines still reach after this coordinator's has closed.
+fn open_endpoints(config: &Config) -> Vec<String> {
+    let status = admin::call_within(config, STATUS_TIMEOUT, &STATUS, []);
+    let mut lines = of_other_coordinators(status.and_then(|status| status.team).as_ref());
+
+    let node = Machine::of(config).runs(Part::Node).then(|| running_config(config, Part::Node).node_http);
+    if let Some(address) = node.filter(|address| !address.ip().is_loopback()) {
+        lines.push(format!("This machine's node stays open on {address}, as its configuration says."));
+    }
+    lines
+}
+
+/// `team` is `None` if this machine's coordinator does not answer.
+fn of_other_coordinators(team: Option<&TeamEndpoint>) -> Vec<String> {
+    let remedy = "`pomona listen --http --off` on a coordinator's machine closes its endpoint.";
+    let Some(team) = team else {
+        return vec![format!("If there are other coordinators, their endpoints stay as they are: {remedy}")];
+    };
+
+    let mut lines = Vec::new();
+    if !team.urls.is_empty() {
+        lines.push(format!("The team still reaches {}: {remedy}", team.urls.join(", ")));
+    }
+    if !team.unknown_on.is_empty() {
+        lines.push(format!("An endpoint may also be open on {}: {remedy}", team.unknown_on.join(", ")));
+    }
+    lines
 }
 
 /// Changes the running coordinator and returns the address to dial, or else stores the change for its next start.
@@ -177,5 +212,20 @@ mod tests {
                 assert_eq!(text.contains(NO_ADDRESS), !is_reachable, "{text}");
             }
         }
+    }
+
+    #[test]
+    fn closing_names_the_endpoints_that_are_open_or_unknown() {
+        let url = "https://192.0.2.7:7711/v1";
+        let team = TeamEndpoint {
+            urls: vec![url.into()],
+            unknown_on: vec!["mini-3".into()],
+            ..TeamEndpoint::default()
+        };
+
+        let lines = of_other_coordinators(Some(&team));
+        assert!(lines[0].contains(url) && lines[1].contains("may also be open on mini-3"), "{lines:?}");
+        assert_eq!(of_other_coordinators(None).len(), 1);
+        assert_eq!(of_other_coordinators(Some(&TeamEndpoint::default())), [""; 0]);
     }
 }

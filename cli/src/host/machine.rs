@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use pomona_cluster_config::Config;
+use pomona_coordinator::LostState;
 use pomona_link::coordinator_credentials;
 use pomona_link::coordinator_credentials::RemovalState;
 
@@ -51,6 +52,11 @@ impl<'a> Machine<'a> {
     /// Where its coordinator's last start found the one that its state folder is a copy of.
     pub(crate) fn original_coordinator(self) -> Option<SocketAddr> {
         coordinator_credentials::read_original(&self.config.state_folder().authority())
+    }
+
+    /// The loss of a database that kept its coordinator from its last start.
+    pub(crate) fn lost_state(self) -> Option<LostState> {
+        pomona_coordinator::lost_state(&self.config.state_folder())
     }
 
     pub(crate) fn has_unfinished_restore(self) -> bool {

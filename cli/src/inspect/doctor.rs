@@ -143,6 +143,7 @@ fn independent_facts(config: &Config) -> Facts {
             .is_some_and(|installed| installed.has_unfinished_update()),
         has_unfinished_restore: machine.has_unfinished_restore(),
         original_coordinator: machine.original_coordinator(),
+        lost_state: machine.lost_state(),
         setup: Setup::of(config),
         is_laptop: pomona_probe::has_battery(config.probe_script.as_deref()),
         sleep_minutes: pomona_node::sleep_minutes(),

@@ -8,6 +8,7 @@ use pomona_admin::attention::cluster::{
     MEND_DISK, busiest_caller, full_ledger, own_removal, removed_but_running,
 };
 use pomona_admin::attention::machines::{of_gates, of_gpu, of_state};
+use pomona_admin::attention::replicas::{QUIET_BEHIND_S, nodes_ahead, own_duplicate};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
@@ -45,6 +46,8 @@ pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()>
     let status = &view.status;
     let items = own_removal(status)
         .into_iter()
+        .chain(own_duplicate(&status.coordinators))
+        .chain(nodes_ahead(status, QUIET_BEHIND_S))
         .chain(full_ledger(status))
         .chain(busiest_caller(status))
         .chain(removed_but_running(status))
@@ -61,7 +64,7 @@ pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()>
     let endpoints = urls::endpoint_lines(config, of_cluster);
     let lines = match Screen::unless(all) {
         None => [summary, notes, vec![endpoints]].concat(),
-        Some(screen) if of_cluster.is_none() || status.restricted || status.is_of_removed_coordinator() => {
+        Some(screen) if of_cluster.is_none() || status.restricted || status.is_of_suspended_coordinator() => {
             brief::own_lines(screen, &[summary, notes].concat(), &endpoints)
         }
         Some(screen) => {
@@ -107,7 +110,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         lines.push("A rented machine sees only its own state.".to_owned());
         return lines;
     }
-    if status.is_of_removed_coordinator() {
+    if status.is_of_suspended_coordinator() {
         lines.push(format!("raft      {}", raft(&status.raft)));
         lines.push(format!("ready     {}", readiness(status, url)));
         return lines;

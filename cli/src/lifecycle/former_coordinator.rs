@@ -1,15 +1,18 @@
 //! Makes a plain node of a machine whose coordinator was moved or removed.
 
 use std::fs;
+use std::net::SocketAddr;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use pomona_cluster_config::Config;
 use pomona_common::{StateFolder, durable};
+use pomona_coordinator::CoordinatorError;
 use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{GivenAddresses, coordinator_credentials};
 
 use crate::host::machine::Machine;
 use crate::host::part::Part;
+use crate::host::runtime;
 use crate::terminal::tables;
 
 /// Whether a coordinator or a node runs, and so uses the coordinator's files.
@@ -30,9 +33,32 @@ pub(crate) fn become_node(config: &Config) -> anyhow::Result<()> {
     convert(config).context("cannot make a plain node of this machine, whose coordinator was removed")
 }
 
+/// Records the removal of a coordinator that cannot start to learn of it, if the cluster at one of `addresses` confirms it.
+pub(crate) fn confirm_removal_of_lost(config: &Config, addresses: &[SocketAddr]) -> anyhow::Result<()> {
+    let authority = config.state_folder().authority();
+    let number = coordinator_credentials::read_number(&authority)?.unwrap_or(pomona_coordinator::FOUNDER);
+
+    let runtime = runtime::current_thread()?;
+    let confirms = |address: &&SocketAddr| {
+        runtime.block_on(pomona_coordinator::is_known_as_removed(config, number, **address))
+    };
+    let Some(address) = addresses.iter().find(confirms) else {
+        bail!(
+            "no coordinator confirms that this machine's was removed, so nothing was changed: run `pomona coordinator \
+             remove {number}` on one that works, and then this line again"
+        );
+    };
+
+    coordinator_credentials::write_coordinators(&authority, &[*address])?;
+    Ok(coordinator_credentials::mark_removed(&authority)?)
+}
+
 fn convert(config: &Config) -> anyhow::Result<()> {
     let own = config.state_folder();
-    let (_, state) = pomona_coordinator::stored_state(config)?;
+    let (_, state) = match pomona_coordinator::stored_state(config) {
+        Err(CoordinatorError::Lost(_)) => Default::default(),
+        stored => stored?,
+    };
     let mut addresses = coordinator_credentials::read_coordinators(&own.authority())?;
     for (_, address) in state.coordinator_addresses() {
         if !addresses.contains(&address) {

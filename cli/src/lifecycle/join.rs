@@ -14,6 +14,7 @@ use anyhow::{Context, bail};
 use pomona_admin::membership::{ListenRequest, Listener};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::NodeId;
+use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::join::Joined;
 use pomona_link::{Authority, JoinToken, LinkError};
 use pomona_node::reach::{ClusterMembership, belonging};
@@ -44,6 +45,10 @@ pub(crate) fn run(
     let token = read_token(&options.token)?;
     if options.service {
         service::refuse_sudo()?;
+    }
+    if replaces_lost_coordinator(config, &token) {
+        let (candidates, _) = addresses::addresses(config, options.coordinator.as_deref(), &token)?;
+        former_coordinator::confirm_removal_of_lost(config, &candidates.addresses())?;
     }
     former_coordinator::become_node(config)?;
     let before = own_node(config);
@@ -87,6 +92,14 @@ pub(crate) fn run(
     }
     let is_stale = parts == Parts::Node && before != own_node(&config);
     start((&config, file), (parts, is_stale), options, json, progress)
+}
+
+/// Whether this machine returns to the cluster of its coordinator, which has lost its state.
+fn replaces_lost_coordinator(config: &Config, token: &JoinToken) -> bool {
+    let machine = Machine::of(config);
+    machine.lost_state().is_some()
+        && machine.removal() != RemovalState::Removed
+        && replace::own_cluster(config) == Some(token.cluster())
 }
 
 /// `-` stands for the first line of standard input, which other users cannot see as they can a command line.

@@ -29,9 +29,11 @@ pub(crate) fn restore(
     let (mut archive, manifest) = open(file)?;
     let state = config.state_folder();
     let is_interrupted = has_interrupted_move(&state);
-    refuse_occupied(config, &manifest.cluster, is_interrupted)?;
+    let replaces_lost = !is_interrupted && pomona_coordinator::is_still_lost(&state);
+    refuse_occupied(config, &manifest.cluster, is_interrupted, replaces_lost)?;
 
-    let (unpacked, is_member) = (state.unpacked_backup(), state.has_joined());
+    let unpacked = state.unpacked_backup();
+    let is_member = state.has_joined() || (replaces_lost && state.own_id().exists());
     // The files of an interrupted restore may be the last sound copy.
     if unpacked.exists() {
         verify(file, &state).map_err(|error| explain(error, file, config))?;
@@ -60,6 +62,9 @@ pub(crate) fn restore(
     }
     // The node may know the restored coordinator as removed.
     pomona_node::forget_removals(&state)?;
+    if replaces_lost {
+        move_lost_coordinator_aside(&state)?;
+    }
     move_into_place(&unpacked, &config.state)?;
     if is_member {
         renew_membership(&state)?;
@@ -115,13 +120,35 @@ fn has_interrupted_move(state: &StateFolder) -> bool {
     has_moved_authority && has_left_coordinator
 }
 
-/// A restore replaces nothing: the machine must be in no cluster or a plain member of the backup's, and run no node.
-fn refuse_occupied(config: &Config, cluster: &str, is_interrupted: bool) -> anyhow::Result<()> {
+/// Its ledger and audit log may be newer than the backup's. Its blobs stay, since the restored jobs need them.
+fn move_lost_coordinator_aside(state: &StateFolder) -> io::Result<()> {
+    let aside = state.former_coordinator(pomona_clocks::wall_s());
+    let former = StateFolder::new(&aside);
+    fs::create_dir_all(&aside)?;
+
+    // The authority is last: while it is there, the restore can be repeated.
+    or_absent(durable::rename(&state.coordinator(), &former.coordinator()))?;
+    durable::rename(&state.authority(), &former.authority())?;
+    fs::remove_file(former.authority_key())?;
+
+    tables::inform(&format!("The remaining files of the lost coordinator are in {}.", aside.display()));
+    Ok(())
+}
+
+/// A restore replaces no working coordinator. The machine must run no node, and be in no cluster or in the backup's:
+/// as a plain member, or with a coordinator that has lost its state.
+fn refuse_occupied(
+    config: &Config,
+    cluster: &str,
+    is_interrupted: bool,
+    replaces_lost: bool,
+) -> anyhow::Result<()> {
     let state = config.state_folder();
     let read = |path: PathBuf| Some(fs::read_to_string(path).ok()?.trim().to_owned());
     let joined = read(state.membership_cluster_id());
 
     let obstacle = match (read(state.authority_cluster_id()).filter(|_| !is_interrupted), joined) {
+        (Some(own), _) if replaces_lost && own == cluster => None,
         (Some(own), _) => Some(format!("has cluster {own} already, and the backup is of {cluster}")),
         (_, Some(own)) if own != cluster => {
             Some(format!("belongs to cluster {own} already, and the backup is of {cluster}"))
@@ -169,6 +196,11 @@ fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
     let has_node_id = unpacked.join(names.own_id()).exists() || state.join(names.own_id()).exists();
     if !has_node_id {
         fs::write(unpacked.join(find_node_marker(&names)), "")?;
+    }
+    // Backups up to 0.8.0 lack the marker.
+    let has_run = unpacked.join(names.has_run_marker());
+    if !has_run.exists() {
+        fs::write(has_run, "")?;
     }
     // Syncs come before and after the renames only, so that a power cut hardly ever falls between two of them.
     durable::sync_tree(unpacked)?;

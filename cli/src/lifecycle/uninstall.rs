@@ -116,7 +116,7 @@ fn report(
     } else if machine.has_coordinator() {
         tables::say(
             "This machine has a coordinator, so it has not left its cluster. If there are other coordinators, \
-             run `pomona coordinator remove` on one.",
+             run `pomona coordinator remove` on one, unless a copy of this coordinator takes its place.",
         );
     }
     tables::say(&match prefix {

@@ -14,6 +14,7 @@ use pomona_common::{Class, KeyId, MachineRole, ModelName, limits};
 use crate::arguments::keys::{KeyCommand, KeyOptions};
 use crate::client::{admin, agreed};
 use crate::cluster::job_losses;
+use crate::cluster::revocation::warn_of_outdated_machines;
 use crate::host::machine::Machine;
 use crate::host::start::start_command;
 use crate::terminal::format::{counted, until};
@@ -48,6 +49,7 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
                 show_secret(&key.name, &key.secret, &grace(grace_s));
                 invite(config, key.id, &key.secret);
             });
+            warn_of_outdated_machines(config);
         }
         KeyCommand::Change { key, terms } => {
             let change = change(terms)?;
@@ -58,11 +60,13 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
             let changed = admin::call(config, &api::CHANGE, [&named(key)?], &change)?;
             tables::say(&format!("Changed the key `{key}`: see `pomona key list`."));
             warn_of_missing(&changed.missing_models);
+            warn_of_outdated_machines(config);
         }
         KeyCommand::Revoke { key, .. } => {
             let removal = admin::call(config, &api::REVOKE, [&named(key)?], &())?;
             tables::say(&format!("Revoked the key `{key}`."));
             job_losses::report(&removal);
+            warn_of_outdated_machines(config);
             if admin::get(config, &api::LIST).is_ok_and(|keys| keys.is_empty()) {
                 tables::inform(NO_KEY_LEFT);
             }

@@ -7,6 +7,7 @@ use pomona_cluster_config::Config;
 use crate::arguments::OperatorCommand;
 use crate::client::admin;
 use crate::cluster::departure::Departure;
+use crate::cluster::revocation::warn_of_outdated_machines;
 use crate::terminal::{format, tables};
 
 pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> anyhow::Result<()> {
@@ -52,6 +53,9 @@ pub(crate) fn run(config: &Config, command: &OperatorCommand, json: bool) -> any
         tables::say(&message)
     }
     departure.report();
+    if matches!(command, OperatorCommand::Revoke { .. }) {
+        warn_of_outdated_machines(config);
+    }
     Ok(())
 }
 

@@ -300,6 +300,7 @@ interface AdminData {
     }[];
     nodes: (Omit<Mac, "report"> & { words?: string | null })[];
     team?: { url: string | null } | null;
+    nodes_ahead?: { name: string }[];
   };
   "whoami": Identity;
   "shedding": { at_s: number; name: string; level: string; reason: string }[];

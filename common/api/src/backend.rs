@@ -44,6 +44,24 @@ pub struct GenerationStream {
     pub stop_handle: StopHandle,
 }
 
+/// Why a coordinator refuses clients and nodes: its keys and models may be out of date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Suspension {
+    #[error("this coordinator was removed from the cluster")]
+    Removed,
+    #[error("this coordinator is refused as a duplicate, since a copy of it runs on another machine")]
+    Duplicate,
+}
+
+impl Suspension {
+    pub(crate) fn code(self) -> &'static str {
+        match self {
+            Self::Removed => "coordinator_removed",
+            Self::Duplicate => "coordinator_duplicate",
+        }
+    }
+}
+
 /// Answers requests that are resolved to token ids.
 pub trait Backend: Send + Sync + 'static {
     fn access(&self) -> &Access;
@@ -165,9 +183,9 @@ pub trait Backend: Send + Sync + 'static {
 
     fn ingress_stats(&self) -> &Arc<IngressStats>;
 
-    /// Whether this endpoint belongs to a removed coordinator, whose keys and models may be out of date.
-    fn is_removed(&self) -> bool {
-        false
+    /// Why this endpoint refuses all requests, if it does.
+    fn suspension(&self) -> Option<Suspension> {
+        None
     }
 
     /// Reasons why this endpoint is not ready for a client on the machine of the node `origin`, if any.

@@ -84,6 +84,11 @@ impl KeyCache {
         own.spent.retain(|_, windows| !windows.is_over(now_s));
     }
 
+    /// The position from which no update of a key is ignored.
+    pub fn position(&self) -> u64 {
+        self.keys.values().flatten().map(|(at, _)| *at).fold(self.applied, u64::max)
+    }
+
     /// Fills an endpoint's ring.
     pub fn fill(&self, ring: &mut KeyRing) {
         ring.keys = self.records().map(|(id, record)| (id, record.clone())).collect();
@@ -140,6 +145,8 @@ mod tests {
         assert!(!learned.has_keys(), "not told yet what it is good for");
         assert!(learned.learn_key(5, KEY, record("new")));
         assert!(!learned.learn_key(4, KEY, record("old")));
+        assert!(learned.learn_key(6, KEY, record("newer")));
+        assert_eq!(learned.position(), 6);
         assert!(learned.learn_keys(7, &[], MachineRole::Laptop), "revoked");
         assert!(!learned.learn_keys(6, &[KEY], MachineRole::Laptop));
         assert!(!learned.learn_key(6, KEY, record("new")));

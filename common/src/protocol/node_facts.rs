@@ -52,4 +52,7 @@ pub struct NodeFacts {
     /// The node's built-in default of `batch.step_share`. Nodes before 0.9.0 send none, and have another default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_step_share: Option<u32>,
+    /// The latest position, with its epoch, of the API keys that the node has. It ignores keys from earlier positions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys_position: Option<u64>,
 }

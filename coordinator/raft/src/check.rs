@@ -5,8 +5,8 @@ use std::{fs, io, panic};
 
 use redb::Database;
 
+use crate::error::RaftError;
 use crate::log_store::LogStore;
-use crate::replica::RaftError;
 use crate::state_machine;
 use crate::storage::{LOG_FILE, STATE_FILE};
 use crate::tables::DbResult;
@@ -23,7 +23,7 @@ pub fn check_databases(folder: &Path) -> Result<(), RaftError> {
     let _ = fs::remove_dir_all(&scratch);
 
     let read = read.unwrap_or_else(|_| Err(io::Error::other("a database is damaged").into()));
-    read.map_err(|source| RaftError::Open { folder: folder.to_owned(), source: Box::new(source) })
+    read.map_err(|source| RaftError::cannot_open(folder, source))
 }
 
 fn read_copies(folder: &Path, scratch: &Path) -> DbResult<()> {

@@ -12,11 +12,16 @@
 //! - Coordinators may be 250 ms apart. Elections begin 650 ms after the last heartbeat (`timing`).
 //! - A commit writes its entries, and only every few thousand commits the whole state (`journal`).
 //! - A replica whose disk fails keeps the leader's state in memory, and reopens its databases later (`stopped`).
+//! - Coordinators tell each other whether they wait, and compare digests of their keys, grants and members (`health`).
 #![forbid(unsafe_code)]
 
 mod check;
+mod digests;
+mod error;
 mod file_identity;
+mod health;
 mod journal;
+mod log_status;
 mod log_store;
 mod members;
 mod network;
@@ -39,11 +44,15 @@ use std::io::Cursor;
 pub use pomona_wire::stored::VERSION as STORED;
 
 pub use check::check_databases;
+pub use error::RaftError;
+pub use health::PeerHealth;
+pub use log_status::{LogEnd, LogStatus};
 pub use network::{CallError, RpcKind, Transport};
 pub use position::LogPosition;
-pub use recover::{recover, stored_state};
-pub use replica::{RaftError, Replica, ReplicaConfig, Summary};
+pub use recover::{recover, stored_log_end, stored_state};
+pub use replica::{Replica, ReplicaConfig, Summary};
 pub use state_machine::{decode_state, encode_state};
+pub use storage::create_databases;
 pub use writing::confirms_quorum;
 
 openraft::declare_raft_types!(

@@ -106,6 +106,11 @@ impl LogStore {
         Ok(self.state()?.last_log_id)
     }
 
+    /// Id of the newest entry that was deleted, because the state includes it.
+    pub(crate) fn purged(&self) -> DbResult<Option<LogId<u64>>> {
+        get(&self.db, META, "purged")
+    }
+
     pub(crate) fn entries_from(&self, index: u64) -> DbResult<Vec<Entry<TypeConfig>>> {
         self.entries((Bound::Included(index), Bound::Unbounded))
     }
@@ -137,7 +142,7 @@ impl LogStore {
     }
 
     fn state(&self) -> DbResult<LogState<TypeConfig>> {
-        let purged: Option<LogId<u64>> = get(&self.db, META, "purged")?;
+        let purged = self.purged()?;
         let table = self.db.begin_read()?.open_table(LOG)?;
         let last: Option<Entry<TypeConfig>> =
             table.last()?.map(|(_, value)| decode(value.value())).transpose()?;

@@ -9,8 +9,9 @@ use pomona_decide::{MemberChange, Members};
 use tokio::time::timeout;
 
 use crate::TypeConfig;
+use crate::error::RaftError;
 use crate::network::RpcKind;
-use crate::replica::{RaftError, Replica};
+use crate::replica::Replica;
 use crate::tables::encode;
 
 /// Longest wait for a learner before its removal. Voters get none, since a lost one endangers the quorum.
@@ -36,16 +37,39 @@ impl Replica {
     /// Whether a leader is known, and could commit. A leader does not step down when it loses its voters.
     pub fn has_working_leader(&self) -> bool {
         let (voters, connected) = (self.members().voters, self.caller.peers());
-        let reached = voters.iter().filter(|voter| **voter == self.config.id || connected.contains(voter));
+        let takes_part = |voter: &&u64| {
+            if **voter == self.config.id {
+                return self.stopped().is_none() && !self.is_waiting();
+            }
+            connected.contains(voter)
+                && self.stopped_peer(**voter).is_none()
+                && !self.health_of(**voter).is_waiting
+        };
 
-        self.leader().is_some() && 2 * reached.count() > voters.len()
+        self.leader().is_some() && 2 * voters.iter().filter(takes_part).count() > voters.len()
+    }
+
+    /// Whether a process with this number answers a call. A session alone may be about to be refused.
+    pub async fn is_answered_by(&self, peer: u64) -> bool {
+        self.caller.call(peer, RpcKind::LogStatus, Vec::new()).await.is_ok()
     }
 
     /// Whether a process with this member's number answers, and a quorum confirms this replica's leader.
     pub async fn shares_quorum_with(&self, peer: u64) -> bool {
         self.members().contains(peer)
-            && self.caller.call(peer, RpcKind::LogStatus, Vec::new()).await.is_ok()
+            && self.is_answered_by(peer).await
             && Box::pin(self.read()).await.is_ok()
+    }
+
+    /// Whether a quorum confirms this replica's leader. Returns at once if the voters that answer are too few.
+    pub async fn has_quorum(&self) -> bool {
+        let voters = self.members().voters;
+        let mut answering = 0;
+        for voter in &voters {
+            answering += usize::from(*voter == self.config.id || self.is_answered_by(*voter).await);
+        }
+
+        2 * answering > voters.len() && Box::pin(self.read()).await.is_ok()
     }
 
     /// Whether this replica belongs to the cluster. A removed leader belongs to it until the others have committed the

@@ -41,6 +41,8 @@ pub enum RpcKind {
     FullState,
     /// The random id of the process that answers.
     Instance,
+    /// Whether a coordinator waits to catch up, and the digests of its latest states. Since 0.9.0.
+    Health,
 }
 
 /// Why a call has no answer.

@@ -6,17 +6,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pomona_decide::ClusterState;
 use tokio::sync::watch;
 
+use crate::digests::RecentDigests;
+
 /// Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Published {
     state: watch::Sender<Arc<ClusterState>>,
     /// Changes only under the lock of `state`.
     index: Arc<AtomicU64>,
+    digests: watch::Sender<RecentDigests>,
 }
 
 impl Published {
     /// Publishes the state at a log index, unless a later one is published: a revoked key must not return.
     pub(crate) fn advance(&self, index: u64, state: ClusterState) {
+        self.digests.send_modify(|digests| digests.add(index, &state));
+
         let state = Arc::new(state);
         self.state.send_if_modified(|published| {
             let is_current = self.index.fetch_max(index, Ordering::Relaxed) <= index;
@@ -29,6 +34,10 @@ impl Published {
 
     pub(crate) fn index(&self) -> u64 {
         self.index.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn digests(&self) -> RecentDigests {
+        self.digests.borrow().clone()
     }
 
     pub(crate) fn get(&self) -> Arc<ClusterState> {

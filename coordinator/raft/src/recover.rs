@@ -6,27 +6,24 @@ use std::path::Path;
 
 use openraft::{CommittedLeaderId, EmptyNode, EntryPayload, LogId, Membership, StoredMembership};
 use pomona_decide::{ClusterState, Command, Proposal, apply_proposal};
-use redb::Database;
 
-use crate::file_identity::FileIdentity;
-use crate::log_store::LogStore;
-use crate::replica::RaftError;
+use crate::error::RaftError;
+use crate::log_status::LogEnd;
 use crate::state_machine;
-use crate::storage::{LOG_FILE, STATE_FILE};
+use crate::storage::{STATE_FILE, Storage, open_database};
+use crate::tables::DbResult;
 
 /// Makes the stopped coordinator with its databases in `folder` the only one, and applies `commands` along with that.
 ///
 /// # Errors
-/// The databases are in use, damaged, or cannot be written.
+/// The databases are in use, missing or damaged, or cannot be written.
 pub fn recover(
     folder: &Path,
     id: u64,
     commands: impl FnOnce(&ClusterState) -> Vec<Command>,
 ) -> Result<(), RaftError> {
-    let recovered = || -> Result<(), redb::Error> {
-        let path = folder.join(LOG_FILE);
-        let log = LogStore::new(Database::create(&path)?.into(), Some(FileIdentity::of(&path)?))?;
-        let machine = Database::create(folder.join(STATE_FILE))?;
+    let Storage { log, machine } = Storage::open(folder)?;
+    let recovered = || -> DbResult<()> {
         let mut applied = state_machine::read(&machine)?;
         let mut last = applied.log_id;
         // Whether a majority had these entries can no longer be known.
@@ -56,19 +53,30 @@ pub fn recover(
         // No coordinator is left to catch up from.
         log.settle()
     };
-    recovered().map_err(|source| RaftError::Open { folder: folder.to_owned(), source: Box::new(source) })
+    recovered().map_err(|source| RaftError::cannot_open(folder, source))
 }
 
-/// Reads the state of a stopped coordinator; the default if it has never run.
+/// Reads the state of a stopped coordinator; the default if it has no database.
 ///
 /// # Errors
-/// The database is in use or damaged.
+/// The database is in use, empty or damaged.
 pub fn stored_state(folder: &Path) -> Result<ClusterState, RaftError> {
-    let path = folder.join(STATE_FILE);
-    if !path.exists() {
+    if !folder.join(STATE_FILE).exists() {
         return Ok(ClusterState::default());
     }
-    let read =
-        || -> Result<ClusterState, redb::Error> { Ok(state_machine::read(&Database::create(&path)?)?.state) };
-    read().map_err(|source| RaftError::Open { folder: folder.to_owned(), source: Box::new(source) })
+
+    let applied = state_machine::read(&open_database(folder, STATE_FILE)?);
+    Ok(applied.map_err(|source| RaftError::cannot_open(folder, source))?.state)
+}
+
+/// The newest entry that [`recover`] would keep.
+///
+/// # Errors
+/// The databases are in use, missing or damaged.
+pub fn stored_log_end(folder: &Path) -> Result<LogEnd, RaftError> {
+    let Storage { log, machine } = Storage::open(folder)?;
+
+    // A backup's state may be ahead of its log.
+    let read = || -> DbResult<_> { Ok(log.last()?.max(state_machine::read(&machine)?.log_id)) };
+    read().map(LogEnd).map_err(|source| RaftError::cannot_open(folder, source))
 }

@@ -13,7 +13,10 @@ use pomona_decide::ClusterState;
 use redb::Database;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
+use crate::error::RaftError;
+use crate::health::PeerHealth;
 use crate::log_store::LogStore;
 use crate::network::{Caller, Network, RpcKind, Transport};
 use crate::published::Published;
@@ -33,43 +36,8 @@ pub struct ReplicaConfig {
 
 impl ReplicaConfig {
     pub(crate) fn cannot_open(&self, source: redb::Error) -> RaftError {
-        RaftError::Open { folder: self.folder.clone(), source: Box::new(source) }
+        RaftError::cannot_open(&self.folder, source)
     }
-}
-
-/// Why a replica does not start or a command is not taken.
-#[derive(Debug, thiserror::Error)]
-pub enum RaftError {
-    /// The databases cannot be opened.
-    #[error("replicated state in {folder} cannot be opened")]
-    Open {
-        folder: PathBuf,
-        #[source]
-        source: Box<redb::Error>,
-    },
-    /// Raft refused to start or has stopped.
-    #[error(
-        "this coordinator has stopped writing: {0}; it goes on by itself when its disk has free space and no errors"
-    )]
-    Stopped(String),
-    /// This coordinator does not lead, and only the leader can do this.
-    #[error("not the leader: the leader is coordinator {0:?}")]
-    NotLeader(Option<u64>),
-    /// The command was not written.
-    #[error(
-        "no quorum: a majority of the coordinators is unreachable, so nothing was changed; see `pomona \
-         coordinator list`"
-    )]
-    NoLeader,
-    /// The leader was lost before it answered, or too many later writes have displaced the command's result.
-    #[error(
-        "the outcome is unknown, because the leader was lost or overloaded: check the result, and repeat the \
-         command if needed"
-    )]
-    Unknown,
-    /// A message of Raft does not encode or decode.
-    #[error("raft message does not decode")]
-    Message(#[source] io::Error),
 }
 
 /// Raft status of a replica, for `status`.
@@ -104,17 +72,20 @@ pub struct Replica {
     pub(crate) is_hung: Arc<AtomicBool>,
     /// Why other coordinators have stopped writing, as of the last check.
     pub(crate) stopped_peers: watch::Sender<BTreeMap<u64, String>>,
+    /// What the other coordinators have answered to the last check of their health.
+    pub(crate) peer_health: watch::Sender<BTreeMap<u64, PeerHealth>>,
+    pub(crate) started: Instant,
     /// Owns the task of heartbeats and elections.
     pub(crate) timers: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl Replica {
-    /// Opens the databases in `config.folder`, which must exist, and starts Raft.
+    /// Opens the databases in `config.folder`, and starts Raft.
     ///
     /// # Errors
-    /// A database is damaged beyond its own recovery, or in use by another process.
+    /// A database is missing, damaged beyond its own recovery, or in use by another process.
     pub async fn start(config: ReplicaConfig, transport: impl Transport) -> Result<Self, RaftError> {
-        let storage = Storage::create(&config.folder).map_err(|source| config.cannot_open(source))?;
+        let storage = Storage::open(&config.folder)?;
         Self::start_with(config, storage, transport).await
     }
 
@@ -156,6 +127,8 @@ impl Replica {
             term_floor: TermFloor::default(),
             is_hung: Arc::default(),
             stopped_peers: watch::Sender::default(),
+            peer_health: watch::Sender::default(),
+            started: Instant::now(),
             timers: Arc::default(),
         };
         replica.start_timers().await;
@@ -297,6 +270,7 @@ impl Replica {
             RpcKind::ReadIndex => self.serve_read_index().await,
             RpcKind::Instance => encode(&self.instance),
             RpcKind::LogStatus => self.serve_log_status(),
+            RpcKind::Health => self.serve_health(),
             RpcKind::FullState => self.serve_full_state().await,
         };
         answer.map_err(RaftError::Message)
@@ -354,7 +328,7 @@ impl Replica {
             log.copy_to(&Database::create(folder.join(LOG_FILE))?)?;
             state_machine::copy(&machine, &Database::create(folder.join(STATE_FILE))?)
         };
-        copy().map_err(|source| RaftError::Open { folder: folder.to_owned(), source: Box::new(source) })
+        copy().map_err(|source| RaftError::cannot_open(folder, source))
     }
 
     /// Stops Raft; what was acknowledged is on disk.

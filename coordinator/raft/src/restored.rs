@@ -10,13 +10,15 @@ use std::io::{self, Cursor};
 use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest, VoteResponse};
-use openraft::{EmptyNode, Entry, LogId, Snapshot, SnapshotMeta, Vote};
+use openraft::{EmptyNode, Entry, Snapshot, SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::TypeConfig;
+use crate::error::RaftError;
+use crate::log_status::LogStatus;
 use crate::network::RpcKind;
-use crate::replica::{RaftError, Replica};
+use crate::replica::Replica;
 use crate::tables::{decode, encode};
 use crate::writing::LeaderReply;
 
@@ -28,15 +30,6 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a single voter waits for its learners after an ordinary restart. The cluster has to work without them.
 const LEARNER_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// End of a coordinator's log, and the members by that log.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct LogStatus {
-    last: Option<LogId<u64>>,
-    voters: BTreeSet<u64>,
-    /// Both voters and learners.
-    members: BTreeSet<u64>,
-}
 
 /// Whole state of a coordinator.
 #[derive(Debug, Serialize, Deserialize)]
@@ -86,12 +79,12 @@ impl Replica {
             return false;
         };
         let best = others.iter().max_by_key(|(_, other)| other.last);
-        // The newest log has the latest membership.
-        let newest = best.map_or(&own, |(_, best)| if best.last >= own.last { best } else { &own });
+        let newest = own.or_newer(&others);
 
-        if !self.term_floor.is_known() {
-            self.term_floor.learn(&self.caller, id, &self.awaited(&newest.voters)).await;
-        }
+        // Any other coordinator may have been removed, and have raised its term by campaigning since.
+        let answering = newest.voters.iter().copied().filter(|voter| others.contains_key(voter)).collect();
+        self.term_floor.learn(&self.caller, id, &self.awaited(&newest.voters), &answering).await;
+
         // The leader's state includes everything that was ever acknowledged.
         if let Some(index) = self.leaders_read_index().await {
             return self.wait_applied(index).await.is_ok();
@@ -168,9 +161,18 @@ impl Replica {
 
     pub(crate) async fn serve_append(
         &self,
-        request: AppendEntriesRequest<TypeConfig>,
+        mut request: AppendEntriesRequest<TypeConfig>,
     ) -> io::Result<Vec<u8>> {
         self.check_leader(&request.vote)?;
+
+        // openraft panics at a commit with a later term below the applied index, as from a leader that lacks committed
+        // entries. This replica has to keep running, so that `health` reports the difference.
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        let committed = request.leader_commit.min(last).map(|id| id.index);
+        if committed <= self.metrics().last_applied.map(|id| id.index) {
+            request.leader_commit = None;
+        }
+
         encode(&self.raft().append_entries(request).await)
     }
 
@@ -191,7 +193,7 @@ impl Replica {
     }
 
     /// Answers a vote request. Until it has caught up, a restored coordinator votes only if it reaches all other voters
-    /// and none has a newer log than the candidate.
+    /// of the newest log, and none has a newer log than the candidate.
     pub(crate) async fn serve_vote(&self, request: VoteRequest<u64>) -> io::Result<Vec<u8>> {
         if self.is_catching_up() && !self.is_ahead_of_all(&request).await {
             let refused = VoteResponse { vote: self.metrics().vote, vote_granted: false, last_log_id: None };
@@ -202,8 +204,11 @@ impl Replica {
 
     async fn is_ahead_of_all(&self, request: &VoteRequest<u64>) -> bool {
         let others = self.log_statuses().await;
-        let mut voters = self.members().voters;
-        voters.extend(others.values().flat_map(|other| other.voters.iter().copied()));
+        let Ok(own) = self.log_status() else {
+            return false;
+        };
+
+        let mut voters = own.or_newer(&others).voters.clone();
         voters.remove(&self.config.id);
         let is_behind = |number: &u64| {
             let other = others.get(number);

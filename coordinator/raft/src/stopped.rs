@@ -11,12 +11,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::error::RaftError;
 use crate::network::RpcKind;
-use crate::replica::{RaftError, Replica};
+use crate::replica::Replica;
 use crate::restored::FullState;
 use crate::state_machine::{StateMachine, decode_state};
 use crate::storage::Storage;
-use crate::tables::{DbResult, decode};
+use crate::tables::decode;
 use crate::timing::HANG_CHECKS;
 use crate::writing::{LeaderReply, STOPPED_PREFIX, with_attempt_timeout};
 
@@ -48,20 +49,21 @@ impl Replica {
         let _ = self.raft().shutdown().await;
         let mut old = None;
         self.running.send_modify(|running| old = running.storage.take());
-        let (folder, published) = (self.config.folder.clone(), self.published.clone());
+        let (config, published) = (self.config.clone(), self.published.clone());
         let was_restored = self.is_catching_up();
-        let open = move || -> DbResult<_> {
+        let open = move || -> Result<_, RaftError> {
             drop(old);
-            let storage = Storage::open(&folder)?;
+            let failed = |source| config.cannot_open(source);
+            let storage = Storage::open(&config.folder)?;
             // A copy has forgotten votes, and only a start checks for that.
-            if storage.log.is_copy()? && !was_restored {
-                return Err(io::Error::other("its files were replaced, so restart it").into());
+            if storage.log.is_copy().map_err(failed)? && !was_restored {
+                return Err(failed(io::Error::other("its files were replaced, so restart it").into()));
             }
-            Ok((StateMachine::open(storage.machine.clone(), published)?, storage))
+            Ok((StateMachine::open(storage.machine.clone(), published).map_err(failed)?, storage))
         };
         let opened = tokio::task::spawn_blocking(open).await;
-        let opened = opened.unwrap_or_else(|error| Err(io::Error::other(error).into()));
-        let (applying, storage) = opened.map_err(|source| self.config.cannot_open(source))?;
+        let (applying, storage) =
+            opened.map_err(|error| self.config.cannot_open(io::Error::other(error).into()))??;
         self.restart(storage, applying).await
     }
 

@@ -10,8 +10,9 @@ use pomona_decide::{ClusterState, Command, Proposal, Reply, TOO_LATE};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::error::RaftError;
 use crate::network::{CallError, RpcKind};
-use crate::replica::{RaftError, Replica, random_id};
+use crate::replica::{Replica, random_id};
 use crate::tables::{decode, encode, encode_since};
 
 /// Time limit for committing a command: longer than an election takes.

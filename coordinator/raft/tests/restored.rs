@@ -74,8 +74,7 @@ impl Cluster {
             admitted: Vec::new(),
         };
         for number in 1..=size {
-            cluster.folders.insert(number, tempfile::tempdir().unwrap());
-            cluster.start(number).await;
+            cluster.start_new(number).await;
         }
         let first = cluster.replica(1);
         first.found().await.unwrap();
@@ -95,6 +94,13 @@ impl Cluster {
 
     fn replica(&self, number: u64) -> Replica {
         self.up.lock().unwrap()[&number].clone()
+    }
+
+    async fn start_new(&mut self, number: u64) {
+        let folder = tempfile::tempdir().unwrap();
+        pomona_raft::create_databases(folder.path()).unwrap();
+        self.folders.insert(number, folder);
+        self.start(number).await;
     }
 
     async fn start(&mut self, number: u64) {
@@ -327,8 +333,7 @@ async fn sole_survivor_recovers_without_its_peers() {
     cluster.agrees().await;
     assert_eq!(survivor.write(command("after")).await.unwrap(), Reply::Done);
     // Other coordinators can still join it.
-    cluster.folders.insert(4, tempfile::tempdir().unwrap());
-    cluster.start(4).await;
+    cluster.start_new(4).await;
     survivor.change_members(MemberChange::AddLearner(4)).await.unwrap();
     cluster.agrees().await;
 }

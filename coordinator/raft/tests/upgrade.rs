@@ -74,6 +74,7 @@ impl Transport for End {
 async fn start(id: u64, folder: &std::path::Path, wire: &Wire) -> Replica {
     let folder = folder.join(id.to_string());
     std::fs::create_dir_all(&folder).unwrap();
+    pomona_raft::create_databases(&folder).unwrap();
     let end = End { own: id, wire: wire.clone() };
     let replica = Replica::start(ReplicaConfig { id, folder }, end).await.unwrap();
     wire.replicas.lock().unwrap().insert(id, replica.clone());

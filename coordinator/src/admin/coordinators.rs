@@ -108,6 +108,7 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
             let round_trip = peers.session(*number).map(|session| session.round_trip());
             let stopped = if this { replica.stopped() } else { replica.stopped_peer(*number) };
             let removal = peers.removal_of(*number);
+            let health = replica.health_of(*number);
             CoordinatorStatus {
                 number: *number,
                 name: record.name.clone(),
@@ -120,6 +121,9 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 round_trip_ms: round_trip.map(|trip| trip.as_millis() as u64),
                 this,
                 stopped,
+                waits: if this { replica.is_waiting() } else { health.is_waiting },
+                differs_in: health.differences.into_iter().map(str::to_owned).collect(),
+                duplicate: peers.duplicate_refusal().reason().filter(|_| this),
                 retired: removal.map(|removal| removal != RemovalState::Member),
                 removed_by: removal.and_then(RemovalState::told_by),
                 stored_version: if this { Some(u16::from(STORED)) } else { peers.version(*number) },

@@ -6,15 +6,19 @@ mod clocks;
 use std::collections::BTreeMap;
 
 use pomona_admin::node_state::NodeState;
-use pomona_admin::status::{self as api, ModelStatus, NodeStatus, RaftStatus, Status, TeamEndpoint};
+use pomona_admin::status::{
+    self as api, ModelStatus, NodeAhead, NodeStatus, RaftStatus, Status, TeamEndpoint,
+};
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
 use pomona_decide::planner::Rejected;
 use pomona_decide::{ClusterState, Verdict, explain};
+use pomona_raft::Replica;
 
 use super::{AdminCaller, AdminError, Routes, coordinators, last_copies};
 use crate::coordinators::address::reachable;
 use crate::nodes::inventory::inventory;
+use crate::nodes::rented::is_of_team;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::status::{nodes, unavailable};
 
@@ -43,7 +47,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         applied: summary.applied,
         leader: summary.leader,
         leads: replica.is_leader(),
-        member: replica.belongs().await && !backend.is_removed(),
+        member: replica.belongs().await && !backend.removal.is_known(),
         removed_by: backend.removal.state().told_by(),
         stopped: replica.stopped(),
     };
@@ -53,7 +57,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
     let unavailable =
         unavailable(&nodes, &state, sessions, now_s, |model| backend.is_declined(model, origin));
     let mut not_ready = backend.not_ready(origin);
-    not_ready.extend(unavailable.iter().filter(|_| !backend.is_removed()).map(ToString::to_string));
+    not_ready.extend(unavailable.iter().filter(|_| backend.suspension().is_none()).map(ToString::to_string));
     let models = state.catalogue.values().map(|model| ModelStatus {
         record: model.clone(),
         task: model.known_task(),
@@ -81,7 +85,25 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         filling_ledger: admin.peers.ledger().filling_folder(),
         busiest_caller: busiest_caller::find(admin, &state),
         removed_but_running: admin.peers.removed_but_running(),
+        nodes_ahead: nodes_ahead(replica, sessions),
     }
+}
+
+/// Only a leader with a quorum has every change, so any other coordinator may rightly be behind.
+fn nodes_ahead(replica: &Replica, sessions: &Sessions) -> Vec<NodeAhead> {
+    if !replica.is_leader() || !replica.has_working_leader() {
+        return Vec::new();
+    }
+
+    let state = replica.known();
+    let position = state.position(state.recent.index());
+    let of_team = sessions.all().into_iter().filter(|(id, _)| is_of_team(&state, *id));
+    of_team
+        .filter_map(|(id, connected)| {
+            let for_s = connected.snapshot().ahead_for(position)?.as_secs();
+            Some(NodeAhead { name: state.node_name(id), for_s })
+        })
+        .collect()
 }
 
 fn team_endpoint(admin: &AdminCaller) -> TeamEndpoint {
@@ -92,11 +114,16 @@ fn team_endpoint(admin: &AdminCaller) -> TeamEndpoint {
         admin.peers.served().own_offer.lock().as_ref().is_some_and(|offer| offer.is_passed_on);
 
     let mut others = admin.peers.offers(&admin.backend.replica);
-    others.retain(|number, offer| offer.is_open && admin.peers.session(*number).is_some());
+    others.retain(|number, _| admin.peers.session(*number).is_some());
+    let mut silent = admin.backend.replica.known().coordinators.clone();
+    silent.retain(|number, _| *number != admin.peers.number() && !others.contains_key(number));
+
+    others.retain(|_, offer| offer.is_open);
     let is_passed_on = passes_own_on || others.values().any(|offer| offer.is_passed_on);
 
     let urls: Vec<String> = own.into_iter().chain(others.into_values().map(|offer| offer.url)).collect();
-    TeamEndpoint { url: urls.first().cloned(), urls, is_passed_on }
+    let unknown_on = silent.into_values().map(|record| record.name).collect();
+    TeamEndpoint { url: urls.first().cloned(), urls, is_passed_on, unknown_on }
 }
 
 /// Gives each empty node the planner's reason for not placing the most recently used model there.

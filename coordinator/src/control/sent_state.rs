@@ -174,6 +174,11 @@ impl SentState {
         }
     }
 
+    /// Has the keys sent again once the state has reached the position below which the node ignores them.
+    pub(crate) fn repeat_ignored_keys(&mut self, state: &ClusterState, of_node: u64) {
+        self.keys.repeat_ignored(state.position(state.recent.index()), of_node);
+    }
+
     /// Announces a new epoch, and has everything sent again: the node may have ignored it.
     fn begin_epoch(&mut self, state: &ClusterState) -> Option<CoordinatorMessage> {
         if self.epoch == state.epoch {

@@ -23,6 +23,7 @@ use crate::activity::flows::Flows;
 use crate::activity::job_waits::JobWaits;
 use crate::activity::ledger::AsyncLedger;
 use crate::coordinators::duplicate;
+use crate::coordinators::duplicate_refusal::DuplicateRefusal;
 use crate::coordinators::endpoint_offer::{EndpointOffer, OwnOffer, PeerOffer};
 use crate::coordinators::raft_link;
 use crate::coordinators::raft_link::Served;
@@ -44,6 +45,7 @@ struct Inner {
     number: u64,
     endpoint: Arc<Endpoint>,
     served: Served,
+    duplicate_refusal: DuplicateRefusal,
     began: Instant,
     table: Mutex<PeerTable>,
     wake_dialer: Notify,
@@ -95,6 +97,7 @@ impl Peers {
                 own_offer: OwnOffer::default(),
                 admin,
             },
+            duplicate_refusal: DuplicateRefusal::default(),
             began: Instant::now(),
             table: Mutex::new(table),
             wake_dialer: Notify::new(),
@@ -107,6 +110,10 @@ impl Peers {
 
     pub(crate) fn own_removal(&self) -> &OwnRemoval {
         &self.0.served.own_removal
+    }
+
+    pub(crate) fn duplicate_refusal(&self) -> &DuplicateRefusal {
+        &self.0.duplicate_refusal
     }
 
     /// The addresses of the removed coordinators that keep dialling this one.
@@ -308,9 +315,7 @@ impl Peers {
             && duplicate::are_different_processes(&current, &session).await
         {
             let address = current.remote_address();
-            let detail = format!(
-                "coordinator {peer} runs at {address} already; stop one of the two, and restart the other"
-            );
+            let detail = format!("coordinator {peer} runs at {address} already");
             session.close_with(CloseCode::DuplicateCoordinator, &detail);
             return;
         }
@@ -320,8 +325,8 @@ impl Peers {
             table.versions.insert(peer, session.version());
             table.contacts.began(peer)
         };
-        // A removed coordinator is refused every few seconds.
-        let is_logged = !self.own_removal().is_known();
+        // A removed or duplicate coordinator is refused every few seconds.
+        let is_logged = !self.own_removal().is_known() && self.duplicate_refusal().reason().is_none();
         if first && is_logged {
             tracing::info!(peer, address = %session.remote_address(), "coordinator connected");
         }
@@ -335,7 +340,14 @@ impl Peers {
             Box::pin(self.own_removal().on_notice(peer, replica)).await;
         }
         if session.close_code() == Some(CloseCode::DuplicateCoordinator) {
-            tracing::error!(peer, reason, lasting = true, "this coordinator is refused");
+            tracing::error!(
+                peer,
+                reason,
+                lasting = true,
+                "this coordinator is refused: stop one of the two, and restart the other"
+            );
+            let words = session.close_detail(CloseCode::DuplicateCoordinator).unwrap_or(reason);
+            self.duplicate_refusal().note(peer, words);
             if replica.is_restored() {
                 self.table().is_duplicate = true;
                 self.close_all(STAYS_OUT);

@@ -16,7 +16,7 @@ use pomona_ledger::{Book, Origin};
 use pomona_link::blobs::{self, BlobFolder};
 use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
-use pomona_raft::{Replica, RpcKind};
+use pomona_raft::{LogStatus, Replica, RpcKind};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
@@ -162,6 +162,11 @@ pub(crate) async fn has_quorum(session: &Session) -> bool {
         .is_ok_and(|answer| pomona_raft::confirms_quorum(&answer))
 }
 
+/// `None` if the coordinator does not answer.
+pub(crate) async fn ask_log(session: &Session) -> Option<LogStatus> {
+    LogStatus::in_answer(&call(session, code(RpcKind::LogStatus), &[]).await.ok()?)
+}
+
 /// Answers the calls of another coordinator until its session ends.
 pub(crate) async fn serve(session: &Session, replica: &Replica, served: &Served) {
     let mut calls = JoinSet::new();
@@ -265,6 +270,7 @@ fn kind(byte: u8) -> Option<RpcKind> {
         RpcKind::LogStatus,
         RpcKind::FullState,
         RpcKind::Instance,
+        RpcKind::Health,
     ]
     .into_iter()
     .find(|kind| code(*kind) == byte)
@@ -280,5 +286,6 @@ pub(crate) const fn code(kind: RpcKind) -> u8 {
         RpcKind::LogStatus => 6,
         RpcKind::FullState => 7,
         RpcKind::Instance => 8,
+        RpcKind::Health => 9,
     }
 }

@@ -1,5 +1,5 @@
 //! Keeps a coordinator that has stopped writing current, resumes it when its disk allows, and asks whether the others
-//! have stopped.
+//! have stopped or are unhealthy.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const MIN_FREE_BYTES: u64 = 1 << 20;
 
 pub(crate) async fn run(replica: Replica, stop: CancellationToken) {
-    let all = async { tokio::join!(resume(&replica), follow_leader(&replica), check_peers(&replica)) };
+    let all = async {
+        tokio::join!(resume(&replica), follow_leader(&replica), check_peers(&replica), check_health(&replica))
+    };
     stop.run_until_cancelled(Box::pin(all)).await;
 }
 
@@ -69,5 +71,12 @@ async fn check_peers(replica: &Replica) {
     loop {
         sleep(PEER_INTERVAL).await;
         replica.check_peers().await;
+    }
+}
+
+async fn check_health(replica: &Replica) {
+    loop {
+        sleep(PEER_INTERVAL).await;
+        replica.check_health().await;
     }
 }

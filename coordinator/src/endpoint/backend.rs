@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use pomona_api::{
     Access, Backend, ClusterHealth, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache,
-    TextCache, UsageLog, VisionCache,
+    Suspension, TextCache, UsageLog, VisionCache,
 };
 use pomona_clocks::wall_s;
 use pomona_cluster_config::Config;
@@ -28,6 +28,7 @@ use pomona_text::ModelText;
 use tracing::Instrument;
 
 use crate::activity::job_waits::JobWaits;
+use crate::coordinators::duplicate_refusal::DuplicateRefusal;
 use crate::coordinators::removal::OwnRemoval;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::clouds::Clouds;
@@ -47,6 +48,7 @@ pub(crate) struct CoordinatorBackend {
     pub(crate) job_waits: JobWaits,
     pub(crate) replica: Replica,
     pub(crate) removal: OwnRemoval,
+    pub(crate) duplicate_refusal: DuplicateRefusal,
     pub(crate) sessions: Arc<Sessions>,
     /// Clouds in this coordinator's configuration.
     pub(crate) clouds: Arc<Clouds>,
@@ -62,7 +64,7 @@ pub(crate) struct CoordinatorBackend {
 
 impl CoordinatorBackend {
     pub(crate) fn new(
-        (replica, removal): (Replica, OwnRemoval),
+        (replica, removal, duplicate_refusal): (Replica, OwnRemoval, DuplicateRefusal),
         sessions: Arc<Sessions>,
         (access, usage): (Access, UsageLog),
         clouds: Arc<Clouds>,
@@ -83,6 +85,7 @@ impl CoordinatorBackend {
             clouds,
             replica,
             removal,
+            duplicate_refusal,
             sessions,
             texts: TextCache::default(),
             own_sampling: SamplingCache::default(),
@@ -377,13 +380,16 @@ impl Backend for CoordinatorBackend {
         &self.ingress_stats
     }
 
-    fn is_removed(&self) -> bool {
-        self.removal.is_known()
+    fn suspension(&self) -> Option<Suspension> {
+        if self.removal.is_known() {
+            return Some(Suspension::Removed);
+        }
+        self.duplicate_refusal.reason().map(|_| Suspension::Duplicate)
     }
 
     fn not_ready(&self, origin: Option<NodeId>) -> Vec<String> {
-        if self.is_removed() {
-            return vec!["this coordinator was removed".to_owned()];
+        if let Some(suspension) = self.suspension() {
+            return vec![suspension.to_string()];
         }
         Vec::from_iter(readiness::obstacle(&self.replica.known(), &self.sessions, origin))
     }

@@ -35,6 +35,8 @@ pub(crate) struct Snapshot {
     pub(crate) model_speeds: ModelSpeeds,
     /// For nodes before protocol 28 they are the defaults, with a guess at the cause of a stall.
     pub(crate) facts: Arc<NodeFacts>,
+    /// When the position of its API keys has last changed.
+    keys_position_since: Option<Instant>,
     /// `None` for nodes before protocol 18.
     pub(crate) capacity: Option<Arc<NodeCapacity>>,
     /// `None` before its first report, and for nodes before protocol 25.
@@ -65,6 +67,12 @@ impl Snapshot {
     /// Time for which its batch work has been paused.
     pub(crate) fn stands_for(&self) -> Option<Duration> {
         Some(self.stands_since?.elapsed())
+    }
+
+    /// Time for which its API keys have been from a later position than a coordinator's, which only grows.
+    pub(crate) fn ahead_for(&self, position: u64) -> Option<Duration> {
+        let since = self.keys_position_since.filter(|_| self.facts.keys_position > Some(position))?;
+        Some(since.elapsed())
     }
 
     /// The record that it stores under a name, in whichever version.
@@ -186,6 +194,9 @@ impl Snapshot {
         let GpuLimits { lengths, memory } = &mut facts.gpu_limits;
         for lengths in memory.iter_mut().map(|memory| &mut memory.lengths).chain([lengths]) {
             lengths.retain(|model, _| self.stored_as(model).is_some());
+        }
+        if facts.keys_position != self.facts.keys_position {
+            self.keys_position_since = Some(Instant::now());
         }
         self.facts = Arc::new(facts);
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pomona_api::Backend;
 use pomona_common::limits;
 use pomona_link::{Accepted, Endpoint, Purpose, Session};
 use tokio::sync::Semaphore;
@@ -56,8 +57,8 @@ impl Reception {
     }
 
     async fn serve(&self, session: Session) {
-        if self.admission.removal.is_known() && session.purpose() != Purpose::Raft {
-            return session.close(control::REMOVED);
+        if let Some(suspension) = self.backend.suspension().filter(|_| session.purpose() != Purpose::Raft) {
+            return session.close(control::refusal_while(suspension));
         }
 
         match session.purpose() {

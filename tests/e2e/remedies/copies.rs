@@ -11,7 +11,7 @@ use crate::coordinators::{add_coordinator, founder, leads, three, voters};
 
 const RECOVER: [&str; 3] = ["coordinator", "recover", "--yes"];
 
-fn restored(backup: &Path) -> Machine {
+pub(super) fn restored(backup: &Path) -> Machine {
     let spare = machine();
     spare.json(&["restore", backup.to_str().unwrap()]);
     spare
@@ -28,7 +28,7 @@ fn recovered_copy(real: &mut [Machine]) -> Machine {
     copy
 }
 
-fn await_status(what: &str, port: u16, key: &str, status: u16) {
+pub(super) fn await_status(what: &str, port: u16, key: &str, status: u16) {
     eventually(what, SOON, || status_of_key(port, key) == status);
 }
 

@@ -8,6 +8,7 @@ use pomona_admin::network_check::NetworkCheck;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_common::machine::tuning::TuningRecord;
 use pomona_common::{ModelName, NodeId};
+use pomona_coordinator::LostState;
 use pomona_link::coordinator_credentials::RemovalState;
 use pomona_node::device_record::DeviceRecord;
 use pomona_node::engine_check::Outcome;
@@ -56,6 +57,7 @@ pub(super) struct Facts {
     pub(super) has_unfinished_restore: bool,
     /// Where the coordinator's last start found the one that it is a copy of.
     pub(super) original_coordinator: Option<SocketAddr>,
+    pub(super) lost_state: Option<LostState>,
     pub(super) setup: Setup,
     pub(super) is_laptop: bool,
     /// Minutes after which the machine sleeps, where it does so by itself.

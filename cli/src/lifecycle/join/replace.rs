@@ -6,8 +6,10 @@ use std::fs;
 use std::io::{self, IsTerminal};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pomona_admin::coordinators;
 use pomona_cluster_config::Config;
 use pomona_common::state_folder::node_entry;
 use pomona_common::{ClusterId, StateFolder, durable};
@@ -21,6 +23,8 @@ use crate::host::{process, service};
 use crate::terminal::prompt::confirmed;
 use crate::terminal::tables;
 
+/// A frozen coordinator must not hold up the command.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Entries of the node's folder that belong to the machine. All others came from its cluster.
 const MACHINE_ENTRIES: [&str; 7] = [
     node_entry::MODELS,
@@ -42,7 +46,14 @@ pub(super) fn is_needed(config: &Config, token: &JoinToken) -> bool {
 /// Whether the coordinator is a copy of one in the token's cluster, which then goes on serving its members and jobs.
 fn is_copy(config: &Config, token: &JoinToken) -> bool {
     own_cluster(config) == Some(token.cluster())
-        && (Machine::of(config).original_coordinator().is_some() || was_recovered_in_error(config, token))
+        && (Machine::of(config).original_coordinator().is_some()
+            || is_refused_as_duplicate(config)
+            || was_recovered_in_error(config, token))
+}
+
+fn is_refused_as_duplicate(config: &Config) -> bool {
+    let listed = admin::call_within(config, LIST_TIMEOUT, &coordinators::LIST, []);
+    listed.is_some_and(|listed| listed.iter().any(|one| one.duplicate.is_some()))
 }
 
 /// Whether the stopped coordinator was recovered or restored as the only one, although another one has made the token.
@@ -53,7 +64,7 @@ fn was_recovered_in_error(config: &Config, token: &JoinToken) -> bool {
     })
 }
 
-fn own_cluster(config: &Config) -> Option<ClusterId> {
+pub(super) fn own_cluster(config: &Config) -> Option<ClusterId> {
     if !Machine::of(config).has_coordinator() {
         return None;
     }

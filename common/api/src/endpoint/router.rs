@@ -132,9 +132,9 @@ async fn identify<B: Backend>(
     next: Next,
 ) -> Response<Body> {
     let path = request.uri().path();
-    if backend.is_removed() && !matches!(path, "/healthz" | "/health") {
-        let text = "this coordinator was removed from the cluster: ask your operator for the team's new URL";
-        return plain(request.uri(), StatusCode::SERVICE_UNAVAILABLE, "coordinator_removed", text);
+    if let Some(suspension) = backend.suspension().filter(|_| !matches!(path, "/healthz" | "/health")) {
+        let text = format!("{suspension}: ask your operator for the team's new URL");
+        return plain(request.uri(), StatusCode::SERVICE_UNAVAILABLE, suspension.code(), &text);
     }
 
     let operator = match backend.access().operators().authenticate(&request) {

@@ -9,9 +9,21 @@ use pomona_common::{KeyId, MachineRole, NodeId, limits};
 use pomona_decide::{ClusterState, KeyBook};
 
 #[derive(Default)]
-pub(super) struct SentKeys(Option<Arc<ClusterState>>);
+pub(super) struct SentKeys {
+    state: Option<Arc<ClusterState>>,
+    /// The position of the first update that the node has not been seen to accept.
+    unconfirmed_from: Option<u64>,
+}
 
 impl SentKeys {
+    /// A node ignores updates from below its own position. After a rollback it may have ignored a revocation, which
+    /// the next update would not repeat.
+    pub(super) fn repeat_ignored(&mut self, own: u64, of_node: u64) {
+        if own >= of_node && self.unconfirmed_from.take().is_some_and(|first| first < of_node) {
+            self.state = None;
+        }
+    }
+
     /// Messages with what has changed since the last call.
     pub(super) fn updates(
         &mut self,
@@ -22,7 +34,7 @@ impl SentKeys {
         let Some(role) = state.nodes.get(&node).map(|record| record.role) else {
             return Vec::new();
         };
-        let before = self.0.replace(state.clone());
+        let before = self.state.replace(state.clone());
         let before = before.as_deref();
         // Most calls have other reasons than a new state.
         if before.is_some_and(|before| std::ptr::eq(before, &**state)) {
@@ -44,6 +56,9 @@ impl SentKeys {
                 }
             }
             updates.extend(spent(known, book, node, applied));
+        }
+        if !updates.is_empty() {
+            self.unconfirmed_from.get_or_insert(applied);
         }
         updates
     }
@@ -134,6 +149,30 @@ mod tests {
             }
             _ => {}
         }
+    }
+
+    #[test]
+    fn a_revocation_that_a_node_ignored_is_sent_again_once_the_state_has_caught_up() {
+        let mut state =
+            ClusterState { nodes: [(NODE, NodeRecord::default())].into(), ..ClusterState::default() };
+        apply(&mut state, &Command::Found(ClusterId::from_bits(1)));
+        apply(&mut state, &command((0, 1, 1)));
+        let mut learned = KeyCache::default();
+        let mut send = |sent: &mut SentKeys, state: &ClusterState, position: u64| {
+            sent.repeat_ignored(position, learned.position());
+            let updates = sent.updates(&Arc::new(state.clone()), NODE, position);
+            let has_sent = !updates.is_empty();
+            updates.into_iter().for_each(|update| hear(&mut learned, update));
+            (has_sent, learned.has_keys())
+        };
+        assert_eq!(send(&mut SentKeys::default(), &state, 50), (true, true));
+
+        let mut rolled_back = SentKeys::default();
+        apply(&mut state, &command((2, 1, 1)));
+        assert_eq!(send(&mut rolled_back, &state, 40), (true, true));
+        assert_eq!(send(&mut rolled_back, &state, 49), (false, true));
+        assert_eq!(send(&mut rolled_back, &state, 50), (true, false));
+        assert_eq!(send(&mut rolled_back, &state, 51), (false, false));
     }
 
     proptest! {

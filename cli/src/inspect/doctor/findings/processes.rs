@@ -33,6 +33,10 @@ pub(super) fn stopped(facts: &Facts) -> Option<Finding> {
         }
         RemovalState::Member => {}
     }
+    if let Some(lost) = facts.lost_state.as_ref().filter(|_| facts.status.is_none()) {
+        let found = format!("it has lost its state, and does not start: {}", lost.problem);
+        return Some(finding(Level::Bad, COORDINATOR_HERE, found, &lost.remedy));
+    }
     if let Some(address) = facts.original_coordinator {
         let found = format!("it did not start, as its state folder is a copy of the one at {address}");
         return Some(finding(Level::Bad, COORDINATOR_HERE, found, COPY_REMEDY));
@@ -103,7 +107,7 @@ pub(super) fn crashing_engine(facts: &Facts) -> Option<Finding> {
 /// The states and gates that need attention. Neither makes this machine broken.
 pub(super) fn node_states(facts: &Facts) -> Vec<Finding> {
     let is_own = |node: &NodeStatus| facts.own.as_ref().is_some_and(|own| own.id == node.id);
-    let current = facts.status.iter().flatten().filter(|status| !status.is_of_removed_coordinator());
+    let current = facts.status.iter().flatten().filter(|status| !status.is_of_suspended_coordinator());
     let listed = current.flat_map(|status| &status.nodes);
     let gates = listed.clone().flat_map(of_gates);
     let others = listed.filter(|node| !is_own(node));

@@ -4,6 +4,7 @@ import { admin, messageOf } from "../../api.js";
 import { copyButton } from "../../copy.js";
 import { h } from "../../dom.js";
 import { changed, poll, report } from "../../state.js";
+import { clusterStatus } from "../../status.js";
 import { button, choice, copyable, danger, field, form, hint, panel, primary, withCode } from "../../widgets.js";
 
 const ANY = "any";
@@ -131,5 +132,7 @@ function revoke({ id, name }) {
     if (issued?.id === id) issued = null;
     if (rotating?.id === id) rotating = null;
   };
-  report(admin("DELETE", `keys/${id}`).then(forget), `Revoked the key ${name}.`);
+  const ahead = clusterStatus()?.nodes_ahead?.map((node) => node.name).join(", ");
+  const warning = ahead ? ` It still works on ${ahead}: see "Needs attention" in the overview.` : "";
+  report(admin("DELETE", `keys/${id}`).then(forget), `Revoked the key ${name}.${warning}`);
 }

@@ -31,7 +31,7 @@ families! {
     READY = GAUGE "pomona_ready" []
         "1 while this endpoint is ready and no model is unavailable.";
     HAS_LEADER = GAUGE "pomona_has_leader" []
-        "1 while this coordinator knows a leader, and reaches a majority.";
+        "1 while this coordinator knows a leader, and reaches a majority that can vote.";
     MODEL_UNAVAILABLE = GAUGE "pomona_model_unavailable" [model]
         "Always 1. Lists the models that are expected to answer, but cannot.";
     FIRST_BYTE_SECONDS = HISTOGRAM "pomona_first_byte_seconds" [class]
