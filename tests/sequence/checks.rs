@@ -57,7 +57,7 @@ pub(crate) fn state_is_as_expected(world: &World, expected: &Expected) -> Outcom
 type Comparison = fn(&Expected, &[Value]) -> Result<(), String>;
 
 /// Uses the admin socket, which costs less than a command.
-fn rows(world: &World, machine: usize, route: &str, list: &str) -> Result<Vec<Value>, String> {
+pub(crate) fn rows(world: &World, machine: usize, route: &str, list: &str) -> Result<Vec<Value>, String> {
     let response = world.machines[machine].admin("GET", &format!("/admin/v1/{route}"), &Value::Null);
     let rows = match &response {
         Ok((200, body)) => body.get(list).unwrap_or(body).as_array(),

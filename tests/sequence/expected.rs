@@ -209,6 +209,7 @@ impl Expected {
             | Kind::Stall
             | Kind::FailGpu
             | Kind::RecoveredCopy
+            | Kind::LoseDatabases
             | Kind::SignalCommand => {}
         }
         if step.kind.changes_members() {

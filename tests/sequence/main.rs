@@ -21,6 +21,7 @@ mod perform;
 mod plan;
 mod recovered_copy;
 mod refusals;
+mod replicas;
 mod run;
 mod step;
 mod vision;

@@ -65,7 +65,7 @@ fn insert_fault(steps: &mut Vec<Step>, kind: Kind, random: &mut Random) {
     }
     // Only three coordinators leave a survivor, and few plans have them.
     let has_three = |(_, expected): &(usize, Expected)| expected.coordinator_count() == MAX_COORDINATORS;
-    if kind == Kind::LoseQuorum && moments.iter().any(has_three) {
+    if matches!(kind, Kind::LoseQuorum | Kind::LoseDatabases) && moments.iter().any(has_three) {
         moments.retain(has_three);
     }
     // A copy has notices only for other coordinators.
@@ -184,7 +184,7 @@ fn is_allowed(expected: &Expected, kind: Kind) -> bool {
         // A machine that is away would bring the model back.
         Kind::RemoveModel | Kind::KillAll => are_all_present,
         Kind::JumpClock | Kind::CutPower | Kind::FillDisk | Kind::FormerCoordinator => are_all_present,
-        Kind::FailGpu | Kind::RecoveredCopy => is_calm,
+        Kind::FailGpu | Kind::RecoveredCopy | Kind::LoseDatabases => is_calm,
         // A machine has to be left that can report it.
         Kind::LoseQuorum => are_all_present && expected.machines.len() > coordinators.min(2),
         Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep | Kind::GoPrivate | Kind::Stall => {
@@ -235,9 +235,11 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
             vec![expected.machine_count]
         }
         Kind::Promote => expected.present(|part| matches!(part, Part::Rack | Part::Laptop)),
-        Kind::Move | Kind::LoseQuorum | Kind::FormerCoordinator | Kind::RecoveredCopy => {
-            expected.present(|part| part == Part::Coordinator)
-        }
+        Kind::Move
+        | Kind::LoseQuorum
+        | Kind::FormerCoordinator
+        | Kind::RecoveredCopy
+        | Kind::LoseDatabases => expected.present(|part| part == Part::Coordinator),
         Kind::Evict => expected.present(|part| part == Part::Rented),
         Kind::Drain
         | Kind::Restart

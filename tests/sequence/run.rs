@@ -12,7 +12,7 @@ use crate::failure::{Failure, Outcome, fail};
 use crate::step::{Kind, machine_name};
 use crate::vision::Vision;
 use crate::world::World;
-use crate::{checks, jobs, perform, plan};
+use crate::{checks, jobs, perform, plan, replicas};
 
 const LOG_TAIL_LINES: usize = 25;
 
@@ -62,6 +62,7 @@ fn follow_plan(world: &mut World, seed: u64, stage: &mut String) -> Outcome {
     *stage = "the end".to_owned();
     jobs::end_whole(world, &expected)?;
     checks::all(world, &expected)?;
+    replicas::are_equal(world, &expected)?;
     world.vision.as_ref().map_or(Ok(()), Vision::has_met_caches)
 }
 

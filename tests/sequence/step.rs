@@ -62,10 +62,12 @@ pub(crate) enum Kind {
     FailGpu,
     /// A coordinator's backup is recovered without a network, and that copy then connects to the cluster.
     RecoveredCopy,
+    /// A coordinator's databases are deleted or damaged, so it refuses to start until it is restored.
+    LoseDatabases,
 }
 
 /// The kinds that every plan has once. Each ends with its remedy, so it changes nothing that an operator expects.
-pub(crate) const FAULTS: [Kind; 10] = [
+pub(crate) const FAULTS: [Kind; 11] = [
     Kind::LoseQuorum,
     Kind::JumpClock,
     Kind::CutPower,
@@ -76,6 +78,7 @@ pub(crate) const FAULTS: [Kind; 10] = [
     Kind::SignalCommand,
     Kind::FailGpu,
     Kind::RecoveredCopy,
+    Kind::LoseDatabases,
 ];
 
 /// Every other kind with its weight in a draw. Kinds that need an earlier step weigh more.
@@ -163,6 +166,7 @@ impl Kind {
                 | Self::Stall
                 | Self::FailGpu
                 | Self::RecoveredCopy
+                | Self::LoseDatabases
         )
     }
 }
