@@ -79,7 +79,7 @@ pub struct CoordinatorStatus {
     /// The coordinator whose notice has retired it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removed_by: Option<u64>,
-    /// Whether it was restored, and has waited for the others for 10 s. Those up to 0.8.0 do not tell.
+    /// Whether the coordinator was restored, and has waited for the others for 10 s. Versions up to 0.8.0 do not tell.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
     /// The parts of its state that differ from the answering coordinator's at one log index, such as "API keys".
@@ -91,7 +91,7 @@ pub struct CoordinatorStatus {
 }
 
 impl CoordinatorStatus {
-    /// Whether it is in reach, can write and does not wait, as it must to count for a quorum.
+    /// Whether the coordinator is in reach, can write and does not wait, as it must to count for a quorum.
     pub fn takes_part(&self) -> bool {
         (self.this || self.connected) && self.stopped.is_none() && !self.waits
     }

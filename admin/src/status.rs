@@ -77,7 +77,7 @@ pub struct Status {
     pub nodes_ahead: Vec<NodeAhead>,
 }
 
-/// One of the team's nodes that has its API keys from a later state than the leader's, and so ignores the leader's.
+/// A node of the team that has its API keys from a later state than the leader's, and so ignores the leader's.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeAhead {

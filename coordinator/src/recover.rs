@@ -39,7 +39,7 @@ pub enum RecoveryObstacle {
         end: Reverse<LogEnd>,
         number: u64,
     },
-    /// It is connected, but does not say where its log ends.
+    /// The coordinator is connected, but does not say where its log ends.
     HasUnknownLog,
 }
 

@@ -120,7 +120,7 @@ fn has_interrupted_move(state: &StateFolder) -> bool {
     has_moved_authority && has_left_coordinator
 }
 
-/// Its ledger and audit log may be newer than the backup's. Its blobs stay, since the restored jobs need them.
+/// The lost coordinator's ledger and audit log may be newer than the backup's. Blobs stay, since the restored jobs need them.
 fn move_lost_coordinator_aside(state: &StateFolder) -> io::Result<()> {
     let aside = state.former_coordinator(pomona_clocks::wall_s());
     let former = StateFolder::new(&aside);

@@ -1,4 +1,4 @@
-//! Digests of the parts of the state that decide who has access, by which coordinators compare their replicas. Pure.
+//! Digests of the parts of the state that control access, by which coordinators compare their replicas. Pure.
 
 use std::collections::VecDeque;
 

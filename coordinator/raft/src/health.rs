@@ -1,5 +1,5 @@
 //! Faults of a coordinator that its sessions do not show: it waits to catch up, or its replica differs from this one.
-//! They are only reported, since no coordinator can know which replica is right.
+//! The faults are only reported, since no coordinator can know which replica is right.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,7 +45,7 @@ impl Progress {
 pub struct PeerHealth {
     /// See [`Replica::is_waiting`].
     pub is_waiting: bool,
-    /// The parts of its state that differed from this replica's at the latest index that both have had.
+    /// The parts of the peer's state that differed from this replica's at the latest index that both have had.
     pub differences: Vec<&'static str>,
 }
 
