@@ -33,7 +33,7 @@ pub(crate) fn run(seed: u64) -> Result<(), FailedSeed> {
     });
     outcome.map_err(|failure| FailedSeed {
         group: format!("{stage}: {}", failure.check),
-        report: report(&world, seed, &stage, &failure),
+        report: report(&mut world, seed, &stage, &failure),
     })
 }
 
@@ -67,7 +67,7 @@ fn follow_plan(world: &mut World, seed: u64, stage: &mut String) -> Outcome {
 }
 
 /// Also saves the whole logs beside the programs.
-fn report(world: &World, seed: u64, stage: &str, failure: &Failure) -> String {
+fn report(world: &mut World, seed: u64, stage: &str, failure: &Failure) -> String {
     let folder = programs().join(format!("sequence-logs/{seed}"));
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).unwrap();
@@ -75,13 +75,14 @@ fn report(world: &World, seed: u64, stage: &str, failure: &Failure) -> String {
     lines.extend(world.transcript.iter().cloned());
     lines.push(format!("FAILED at {stage}: {}\n{}", failure.check, failure.detail));
     fs::write(folder.join("steps.txt"), lines.join("\n")).unwrap();
-    for (number, machine) in world.machines.iter().enumerate() {
+    for (number, machine) in world.machines.iter_mut().enumerate() {
         let log = machine.log();
         let file = folder.join(format!("{}.log", machine_name(number)));
         fs::write(&file, &log).unwrap();
         lines.push(format!("── the end of {}", file.display()));
         let skipped = log.lines().count().saturating_sub(LOG_TAIL_LINES);
         lines.extend(log.lines().skip(skipped).map(str::to_owned));
+        lines.extend(machine.exit_status().map(|status| format!("its process has ended: {status}")));
     }
     lines.push(format!("── to repeat it: cargo xtask test sequence --first-seed {seed} --seeds 1"));
     lines.join("\n")

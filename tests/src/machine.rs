@@ -1,7 +1,7 @@
 //! A machine of its own: a state folder, ports, clocks, and what is started there.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 
 use pomona_rig::{Ports, Process, cheap_engine, resources, sensors};
 use serde_json::{Value, json};
@@ -183,11 +183,14 @@ impl Machine {
         resources::reset_peak_rss(self.pid()).expect("a process of this test");
     }
 
+    /// How its process has ended, if the test did not end it.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.running.as_mut()?.child().try_wait().ok()?
+    }
+
     /// Whether what ran there has ended by itself, and well.
     pub fn has_ended_well(&mut self) -> bool {
-        let running = self.running.as_mut().expect("something runs");
-        let ended = running.child().try_wait().expect("a process");
-        ended.is_some_and(|status| status.success())
+        self.exit_status().is_some_and(|status| status.success())
     }
 
     /// Brings the default model to its store, with its usual weights.
