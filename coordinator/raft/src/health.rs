@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::digests::RecentDigests;
 use crate::network::RpcKind;
-use crate::replica::Replica;
+use crate::replica::{PeerHealth, Replica};
 use crate::tables::{decode, encode};
 
 /// A catch-up that nothing holds up ends sooner, even after its wait for unknown peers.
@@ -38,15 +38,6 @@ impl Progress {
     fn lacks_entries_of(self, earlier: Self) -> bool {
         self.leads && earlier.term <= self.term && earlier.applied > self.last_index
     }
-}
-
-/// The default stands for a coordinator that is off, or too old to tell.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerHealth {
-    /// See [`Replica::is_waiting`].
-    pub is_waiting: bool,
-    /// The parts of the peer's state that differed from this replica's at the latest index that both have had.
-    pub differences: Vec<&'static str>,
 }
 
 impl Replica {

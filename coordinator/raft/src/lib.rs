@@ -45,12 +45,11 @@ pub use pomona_wire::stored::VERSION as STORED;
 
 pub use check::check_databases;
 pub use error::RaftError;
-pub use health::PeerHealth;
 pub use log_status::{LogEnd, LogStatus};
 pub use network::{CallError, RpcKind, Transport};
 pub use position::LogPosition;
 pub use recover::{recover, stored_log_end, stored_state};
-pub use replica::{Replica, ReplicaConfig, Summary};
+pub use replica::{PeerHealth, Replica, ReplicaConfig, Summary};
 pub use state_machine::{decode_state, encode_state};
 pub use storage::create_databases;
 pub use writing::confirms_quorum;

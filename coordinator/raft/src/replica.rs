@@ -16,7 +16,6 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::RaftError;
-use crate::health::PeerHealth;
 use crate::log_store::LogStore;
 use crate::network::{Caller, Network, RpcKind, Transport};
 use crate::published::Published;
@@ -38,6 +37,15 @@ impl ReplicaConfig {
     pub(crate) fn cannot_open(&self, source: redb::Error) -> RaftError {
         RaftError::cannot_open(&self.folder, source)
     }
+}
+
+/// Another coordinator's health. The default stands for one that is off, or too old to tell.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerHealth {
+    /// See [`Replica::is_waiting`].
+    pub is_waiting: bool,
+    /// The parts of the peer's state that differed from this replica's at the latest index that both have had.
+    pub differences: Vec<&'static str>,
 }
 
 /// Raft status of a replica, for `status`.
