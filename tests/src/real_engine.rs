@@ -12,6 +12,7 @@ use pomona_rig::{Ports, Process, READY_TIMEOUT, cheap_engine, sensors};
 use crate::{eventually, model_folder, programs, template};
 
 const DEVICE_VARIABLE: &str = "POMONA_ENGINE_DEVICE";
+const SELFTEST_ATTEMPTS: usize = 5;
 
 /// Prepares a command that starts today's node in this state folder.
 pub(crate) fn configure(command: &mut Command, state: &Path) {
@@ -43,11 +44,19 @@ fn selftest_record(device: Option<&OsStr>) -> PathBuf {
     // A record holds only for the fast paths that were tested.
     let disabled = std::env::var(DISABLE_VARIABLE).unwrap_or_default();
     let name = format!("selftest-{}-{disabled}", device.unwrap_or_default().display());
-    let folder = template::prepare(&name, &sources, |folder| run_selftest(device, &folder.join("record")));
+    let folder = template::prepare(&name, &sources, |folder| {
+        // Every machine would repeat a self-test that has timed out on a busy host.
+        for _ in 0..SELFTEST_ATTEMPTS {
+            if run_selftest(device, &folder.join("record")) {
+                break;
+            }
+        }
+    });
     folder.join("record")
 }
 
-fn run_selftest(device: Option<&OsStr>, copy: &Path) {
+/// Returns whether the self-test has given a result.
+fn run_selftest(device: Option<&OsStr>, copy: &Path) -> bool {
     // The path of a template may be too long for the node's sockets.
     let state = tempfile::tempdir().expect("a temporary folder");
     // A node without a model starts no engine.
@@ -64,4 +73,6 @@ fn run_selftest(device: Option<&OsStr>, copy: &Path) {
     let record = StateFolder::new(state.path()).engine_check();
     eventually("the engine's self-test has ended", READY_TIMEOUT, || record.exists());
     fs::copy(record, copy).expect("a record");
+
+    !fs::read_to_string(copy).expect("a record").contains("\"inconclusive\"")
 }
