@@ -190,6 +190,7 @@ impl Machine {
 
     /// Whether what ran there has ended by itself, and well.
     pub fn has_ended_well(&mut self) -> bool {
+        assert!(self.running.is_some(), "nothing runs");
         self.exit_status().is_some_and(|status| status.success())
     }
 

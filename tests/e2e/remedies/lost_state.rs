@@ -96,9 +96,15 @@ fn older_folders_and_backups_start_but_never_without_their_databases() {
     let first = founder();
     let mut second = machine();
     second.join(&first, &["coordinator", "add"]);
+    let assert_not_recovered = |why: &str| {
+        let (is_recovered, _, errors) = second.pomona(&["coordinator", "recover", "--yes"]);
+        assert!(!is_recovered && errors.contains(why), "{errors}");
+    };
+    assert_not_recovered("nothing was changed");
+
     // Versions up to 0.7.0 join without this file.
     fs::remove_file(second.path("cluster/new")).unwrap();
-    assert!(!second.pomona(&["coordinator", "recover", "--yes"]).0);
+    assert_not_recovered(LOST);
 
     second.start_coordinator();
     eventually("the second is a member", SOON, || first.json(&["coordinator", "list"])[1]["behind"] == 0);
