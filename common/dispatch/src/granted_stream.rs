@@ -1,6 +1,7 @@
 //! Answers that a target has granted, and requests for them.
 
 mod stages;
+mod upload;
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
 use pomona_wire::{Message, WireError};
 use tokio::sync::mpsc;
 
+use self::upload::Patience;
 pub use stages::{StageEvent, StageGrant, Stages};
 
 /// An answer that a target has granted. Dropping it cancels the answer there.
@@ -118,9 +120,8 @@ pub async fn ask(
     request: Request,
     timeout: Duration,
 ) -> Result<GrantedStream, Failure> {
-    let timeout = timeout + forwarding_time(&request);
-    let asked = request_grant(session, node, request, timeout, Failure::NodeLost);
-    asked.await
+    let timeout = timeout + forwarding_time(&request) + upload::extra_time(&request);
+    request_grant(session, node, request, Patience::fixed(timeout), Failure::NodeLost).await
 }
 
 /// As [`ask`], for a client that could be answered here instead: `timeout` covers the upload too.
@@ -133,7 +134,7 @@ pub async fn ask_within(
     request: Request,
     timeout: Duration,
 ) -> Result<GrantedStream, Failure> {
-    let asked = request_grant(session, node, request, timeout, Failure::NodeLost);
+    let asked = request_grant(session, node, request, Patience::fixed(timeout), Failure::NodeLost);
     let answer = tokio::time::timeout(timeout, asked).await;
     answer.unwrap_or(Err(Failure::NodeLost))
 }
@@ -162,7 +163,8 @@ pub async fn request_from_node(
     };
     // The end of its images is still on the line when the send returns.
     let in_flight = forwarding_time(&request).min(transfer_time(limits::QUIC_STREAM_WINDOW as usize));
-    request_grant(session, node, request, timeout + in_flight, busy).await
+    let patience = Patience { timeout: timeout + in_flight, for_upload: upload::extra_time(&request) };
+    request_grant(session, node, request, patience, busy).await
 }
 
 /// Sends a request on a new stream. `silent` is the failure if the peer neither grants nor refuses it in time.
@@ -170,7 +172,7 @@ async fn request_grant(
     session: &Session,
     node: NodeId,
     request: Request,
-    timeout: Duration,
+    patience: Patience,
     silent: Failure,
 ) -> Result<GrantedStream, Failure> {
     let lost = |error: LinkError| {
@@ -182,10 +184,9 @@ async fn request_grant(
     let (mut send, mut receive) = session.open().await.map_err(lost)?;
     send.send_owned(frame).await.map_err(lost)?;
     // The first event is the grant or the refusal.
-    let first = match receive.expect::<GenerationEvent>(timeout).await {
-        Ok(event) => event,
-        Err(LinkError::Deadline(_)) => return Err(silent),
-        Err(error) => return Err(lost(error)),
+    let first = match patience.wait(receive.next(), || session.backlog_bytes()).await {
+        Some(event) => event.map_err(lost)?.ok_or(Failure::NodeLost)?,
+        None => return Err(silent),
     };
     let node = match first {
         GenerationEvent::Granted => node,

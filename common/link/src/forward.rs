@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::error::LinkError;
 use crate::pace::TransferThrottle;
-use crate::session::{SEND_TIMEOUT, closed};
+use crate::session::{PROGRESS_BYTES, SEND_TIMEOUT, closed};
 
 /// Bytes that are copied at once. A datagram brings little more than a kilobyte, so all that has arrived is taken.
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -47,8 +47,10 @@ impl Forwarding<'_> {
             if let Some(throttle) = self.throttle {
                 throttle.admit(len).await;
             }
-            let written = timeout(SEND_TIMEOUT, to.write_all(&buffer[..len])).await;
-            written.map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?.map_err(closed)?;
+            for piece in buffer[..len].chunks(PROGRESS_BYTES) {
+                let written = timeout(SEND_TIMEOUT, to.write_all(piece)).await;
+                written.map_err(|_| LinkError::Deadline(SEND_TIMEOUT))?.map_err(closed)?;
+            }
         }
     }
 }

@@ -47,6 +47,7 @@ mod pace;
 mod paths;
 mod public_key;
 mod purpose;
+mod queue_limit;
 pub mod referral;
 pub mod renew;
 mod reply_address;
@@ -56,6 +57,7 @@ mod session;
 mod tls;
 mod token;
 mod unauthenticated;
+mod window;
 
 pub use authority::{Authority, CERTIFICATE_LIFE};
 pub use close_code::CloseCode;

@@ -15,16 +15,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
 
 use crate::error::LinkError;
-use crate::farewell;
 use crate::identity::Peer;
 use crate::purpose::Purpose;
+use crate::{farewell, window};
 
 /// Opening a stream waits at most this long for the peer to allow one more.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer that takes less than [`PROGRESS_BYTES`] in this time is stuck.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes that renew the deadline of a large frame. A slow line gets the time that it needs, and a trickle does not.
-const PROGRESS_BYTES: usize = 64 * 1024;
+pub(crate) const PROGRESS_BYTES: usize = 64 * 1024;
 /// Number of checks within the time that a peer may be silent.
 const SILENCE_CHECKS: u32 = 10;
 /// The reason for which a session with a silent peer is closed.
@@ -99,6 +99,22 @@ impl Session {
     /// Kind of line to the peer, by the round trip.
     pub fn line(&self) -> Line {
         Line::of(self.round_trip())
+    }
+
+    /// Whether the peer is beyond the LAN. Unlike [`Session::line`], a busy machine does not change the verdict.
+    pub fn is_far(&self) -> bool {
+        Line::of(self.shortest_round_trip()) == Line::Wan
+    }
+
+    /// Keeps this end from filling a router's queue, for bytes that are not urgent. Call it for each chunk, because a
+    /// new network path starts without the limit.
+    pub fn limit_queue(&self) {
+        window::handle(&self.connection).limits_queue.store(true, Ordering::Relaxed);
+    }
+
+    /// Bytes that the peer has acknowledged while more waited for the line. Restarts at zero on a new network path.
+    pub fn backlog_bytes(&self) -> u64 {
+        window::handle(&self.connection).backlog_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn connection(&self) -> &quinn::Connection {

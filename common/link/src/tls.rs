@@ -18,10 +18,10 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use pomona_common::{ClusterId, KeyPrint, Line, limits};
 
 use crate::error::LinkError;
-use crate::farewell::Windows;
 use crate::identity::{Identity, Peer, Role, Standing};
 use crate::public_key::key_print;
 use crate::purpose::Purpose;
+use crate::window::Windows;
 
 /// Half the lifetime of a node's certificate.
 const EXPIRY_STEP: Duration = Duration::from_secs(12 * 3600);
