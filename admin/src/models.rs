@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use pomona_common::protocol::store::HubToken;
-use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
+use pomona_common::protocol::weights::CopySource;
+use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId, limits};
 use serde::{Deserialize, Serialize};
 
 use crate::{Access, Changed, Endpoint, Route};
@@ -116,6 +117,12 @@ pub enum Stage {
     Copying {
         done: u64,
         total: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        source: Option<CopySource>,
+        /// Why the copy stands still, until it goes on by itself. Not a stage of its own, which older programs would
+        /// fail to decode.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        waiting: Option<String>,
     },
     Loading {
         done: u64,
@@ -135,6 +142,17 @@ pub enum Stage {
     Failed {
         reason: String,
     },
+}
+
+impl Stage {
+    /// A copy whose bytes have not begun to arrive.
+    pub fn copy_of(total: u64) -> Self {
+        Self::Copying { done: 0, total, source: None, waiting: None }
+    }
+
+    pub fn waiting(reason: impl Into<String>) -> Self {
+        Self::Copying { done: 0, total: 0, source: None, waiting: Some(reason.into()) }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,16 +175,24 @@ pub struct StoredModel {
 #[derive(Debug, Default)]
 pub struct PullWatch {
     idle_polls: u32,
+    /// Polls since bytes last moved on any node.
+    still_polls: u32,
 }
 
 impl PullWatch {
     pub fn has_ended(&mut self, nodes: &[NodeProgress]) -> bool {
         let stages = || nodes.iter().map(|node| &node.stage);
-        let is_active = stages().any(|stage| {
+        let is_active = |stage: &Stage| {
             matches!(stage, Stage::Downloading { .. } | Stage::Copying { .. } | Stage::Loading { .. })
-        });
-        self.idle_polls = if is_active { 0 } else { self.idle_polls + 1 };
+        };
+        let is_moving =
+            |stage: &Stage| is_active(stage) && !matches!(stage, Stage::Copying { waiting: Some(_), .. });
+
+        self.idle_polls = if stages().any(is_active) { 0 } else { self.idle_polls + 1 };
+        self.still_polls = if stages().any(is_moving) { 0 } else { self.still_polls + 1 };
+
         self.idle_polls > MAX_IDLE_POLLS
+            || PULL_POLL_INTERVAL * self.still_polls > limits::COPY_TIMEOUT
             || stages().all(|stage| matches!(stage, Stage::Ready | Stage::Failed { .. }))
     }
 }
@@ -227,7 +253,7 @@ mod tests {
     fn polls_until_the_end(stages: &[Stage]) -> Option<u32> {
         let on_node = |stage: &Stage| NodeProgress { node: "mini".into(), stage: stage.clone() };
         let (nodes, mut watch) = (stages.iter().map(on_node).collect::<Vec<_>>(), PullWatch::default());
-        (0..1000).find(|_| watch.has_ended(&nodes))
+        (0..200_000).find(|_| watch.has_ended(&nodes))
     }
 
     #[test]
@@ -236,6 +262,27 @@ mod tests {
             (Stage::Blocked { reason: "disk".into() }, Stage::Failed { reason: "hub".into() });
         assert_eq!(polls_until_the_end(&[Stage::Ready, failed]), Some(0));
         assert_eq!(polls_until_the_end(&[Stage::Ready, blocked.clone()]), Some(MAX_IDLE_POLLS));
-        assert_eq!(polls_until_the_end(&[Stage::Copying { done: 1, total: 2 }, blocked]), None);
+        assert_eq!(polls_until_the_end(&[Stage::copy_of(2), blocked]), None);
+    }
+
+    #[test]
+    fn a_pull_waits_a_day_for_an_interrupted_copy() {
+        assert_eq!(polls_until_the_end(&[Stage::Ready, Stage::waiting("away")]), Some(2 * 24 * 3600));
+    }
+
+    #[test]
+    fn released_programs_read_a_waiting_copy_as_a_copy() {
+        #[derive(Debug, PartialEq, Deserialize)]
+        #[serde(tag = "stage", rename_all = "snake_case")]
+        enum Released {
+            Copying { done: u64, total: u64 },
+        }
+
+        let sent = serde_json::to_string(&Stage::waiting("away")).unwrap();
+        assert_eq!(serde_json::from_str::<Released>(&sent).unwrap(), Released::Copying { done: 0, total: 0 });
+
+        let released = r#"{"stage":"copying","done":0,"total":2}"#;
+        assert_eq!(serde_json::from_str::<Stage>(released).unwrap(), Stage::copy_of(2));
+        assert_eq!(serde_json::to_string(&Stage::copy_of(2)).unwrap(), released);
     }
 }

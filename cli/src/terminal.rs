@@ -4,5 +4,6 @@ pub(crate) mod format;
 mod narrow_table;
 pub(crate) mod progress;
 pub(crate) mod prompt;
+pub(crate) mod pull_bars;
 pub(crate) mod screen;
 pub(crate) mod tables;

@@ -90,6 +90,9 @@ pub const MODELS: usize = 256;
 /// Nodes in a cluster.
 pub const NODES: usize = 256;
 pub const MODEL_FILES: usize = 512;
+/// Time limit of a pull's download, again of its copies, and of any copy's wait for its source. It outlasts a laptop's
+/// night, and 200 GB at 20 Mbit/s.
+pub const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 pub const MODEL_BYTES: u64 = 2 << 40;
 /// A manifest of the largest model.
 pub const MANIFEST_FRAME_BYTES: usize = 24 * 1024 * 1024;

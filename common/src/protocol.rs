@@ -8,6 +8,7 @@ pub mod coordinator_facts;
 pub mod disk_cache;
 pub mod engine;
 pub mod generation;
+pub mod hub_origin;
 pub mod join;
 pub mod kv_permit;
 pub mod model_use;

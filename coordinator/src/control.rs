@@ -30,6 +30,7 @@ use crate::endpoint::backend::CoordinatorBackend;
 use crate::membership::certificate::{certify, trust_again};
 use crate::membership::unknown_node;
 use crate::nodes::connected::{Connected, Hello};
+use crate::nodes::fetch_orders;
 use crate::nodes::rented::{is_rented, private_copies};
 use crate::nodes::sessions::refusal;
 
@@ -229,7 +230,7 @@ fn unsent(
     updates.extend(sent.contexts(state, id, &backend.sessions));
     updates.extend(sent.facts(state, id, backend, peers));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
-    updates.extend(sent.fetch_orders(state, id, connected, &backend.sessions));
+    updates.extend(fetch_orders::unsent(state, id, connected, &backend.sessions));
     let version = connected.session.version();
     updates.into_iter().map(|update| update.for_protocol(version)).collect()
 }

@@ -3,9 +3,11 @@
 
 pub(crate) mod connected;
 pub(crate) mod copy_orders;
+pub(crate) mod fetch_orders;
 pub(crate) mod health;
 pub(crate) mod inventory;
 pub(crate) mod model_updates;
+pub(crate) mod order_book;
 pub(crate) mod readiness;
 pub(crate) mod rented;
 pub(crate) mod sessions;

@@ -28,7 +28,7 @@ pub(crate) fn frame(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else {
         return;
     };
-    match kind % 16 {
+    match kind % 17 {
         0 => read::<NodeMessage>(bytes),
         1 => read::<CoordinatorMessage>(bytes),
         2 => read::<StreamRequest>(bytes),
@@ -44,7 +44,8 @@ pub(crate) fn frame(data: &[u8]) {
         12 => read::<RenewAnswer>(bytes),
         13 => read::<pomona_common::SamplingDefaults>(bytes),
         14 => read::<pomona_common::protocol::admin::AdminFrame>(bytes),
-        _ => read::<Result<Option<VisionSpec>, Failure>>(bytes),
+        15 => read::<Result<Option<VisionSpec>, Failure>>(bytes),
+        _ => read::<pomona_common::protocol::hub_origin::HubOrigin>(bytes),
     }
 }
 

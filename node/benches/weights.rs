@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use pomona_common::quantile::quantile;
 use pomona_link::TransferThrottle;
 use pomona_link::{Accepted, Endpoint, Purpose};
-use pomona_node::weights::{WeightSources, fetch};
+use pomona_node::weights::WeightSources;
 use serde_json::json;
-use site::{Cluster, big_model};
+use site::{Cluster, big_model, fetch};
 
 const BYTES: usize = 1 << 30;
 const PIECE: usize = 4 << 20;

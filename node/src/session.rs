@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::{KnobSet, ModelName, ModelRecord, NodeId, StoreKey};
 use pomona_keys::KeyCache;
 use pomona_link::{
@@ -31,12 +32,12 @@ use crate::cluster::credentials::Credentials;
 use crate::cluster::instructions::Instructed;
 use crate::cluster::keys::Keys;
 use crate::machine::reporter::{Reported, Reporter};
-use crate::machine::share::ShareGate;
 use crate::membership::lease::Lease;
 use crate::store::vault::Vault;
 use crate::store::{Store, Versions};
 use crate::supervisor::Supervisor;
-use crate::weights::fetcher::{FetchOrder, Fetcher};
+use crate::weights::FetchOrder;
+use crate::weights::fetcher::Fetcher;
 use crate::weights::pusher::WeightsPusher;
 
 /// Interval between checks whether the certificate is due for renewal.
@@ -272,13 +273,55 @@ impl SessionContext {
                     }
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
-                    send_report(send, &reported, &self.supervisor, &self.requests.ingress.share, coordinators, &self.keys).await?;
+                    self.send_report(send, &reported, coordinators).await?;
                 }
             }
         }
         // The store and the reporter end only with the node, and may do so before `keep_sessions` has noticed.
         close_as_stopped(session);
         Ok(())
+    }
+
+    async fn send_report(
+        &self,
+        send: &mut FrameSender,
+        reported: &Reported,
+        coordinators: &Coordinators,
+    ) -> Result<(), LinkError> {
+        let declines = *self.requests.ingress.share.declines().borrow();
+
+        // First, because the planner acts on a session's first report.
+        send.send(&NodeMessage::Declines(declines)).await?;
+        send.send(&NodeMessage::Capacity(Box::new(self.supervisor.capacity()))).await?;
+        send.send(&NodeMessage::EngineProtocol(self.supervisor.engine_protocol())).await?;
+        send.send(&NodeMessage::ModelSpeeds(self.supervisor.model_speeds())).await?;
+        send.send(&NodeMessage::Facts(Box::new(self.facts(reported, coordinators)))).await?;
+        let mut report = (*reported.report).clone();
+        // The report may be from before a sleep, and coordinators go by its clock.
+        report.wall_ms = pomona_clocks::wall_ms();
+        send.send(&NodeMessage::Report(Box::new(report))).await?;
+        if !reported.progress.is_empty() {
+            send.send(&NodeMessage::Progress(reported.progress.clone())).await?;
+        }
+        if !reported.length_refusals.0.is_empty() {
+            send.send(&NodeMessage::LengthRefusals(reported.length_refusals.clone())).await?;
+        }
+        if !reported.kill_causes.is_empty() {
+            send.send(&NodeMessage::KillCauses(reported.kill_causes.clone())).await?;
+        }
+        send.send(&NodeMessage::GateCounters(Box::new(reported.gate_counters.clone()))).await?;
+        send.send(&NodeMessage::Speeds(reported.speeds)).await?;
+        Ok(())
+    }
+
+    fn facts(&self, reported: &Reported, coordinators: &Coordinators) -> NodeFacts {
+        let mut facts = self.supervisor.view().borrow().facts();
+        facts.request_outcomes.clone_from(&reported.request_outcomes);
+        facts.copy_epoch = coordinators.copy_epoch();
+        facts.keys_position = Some(self.keys.read(KeyCache::position));
+        facts.hub_models = self.store.hub_models();
+        self.fetcher.add_facts(&mut facts);
+        facts
     }
 
     /// Sends the versions of the models that have changed since `sent`.
@@ -352,6 +395,7 @@ impl SessionContext {
     /// Mounts the store's volume in the background.
     fn open_vault(&self, key: StoreKey) {
         self.lease.note_rented();
+        self.fetcher.note_rented();
         if self.vault.begin() {
             let vault = self.vault.clone();
             // Not awaited: users of the store check the vault's state, and a shutdown waits before it unmounts.
@@ -451,44 +495,6 @@ fn learn_settings(instructed: &Instructed, epoch: &mut u64, message: Coordinator
         CoordinatorMessage::Aliases(set) => instructed.agree(*epoch, |agreed| &mut agreed.aliases, *set),
         _ => {}
     }
-}
-
-async fn send_report(
-    send: &mut FrameSender,
-    reported: &Reported,
-    supervisor: &Supervisor,
-    share: &ShareGate,
-    coordinators: &Coordinators,
-    keys: &Keys,
-) -> Result<(), LinkError> {
-    let declines = *share.declines().borrow();
-    let mut facts = supervisor.view().borrow().facts();
-    facts.request_outcomes.clone_from(&reported.request_outcomes);
-    facts.copy_epoch = coordinators.copy_epoch();
-    facts.keys_position = Some(keys.read(KeyCache::position));
-
-    // First, because the planner acts on a session's first report.
-    send.send(&NodeMessage::Declines(declines)).await?;
-    send.send(&NodeMessage::Capacity(Box::new(supervisor.capacity()))).await?;
-    send.send(&NodeMessage::EngineProtocol(supervisor.engine_protocol())).await?;
-    send.send(&NodeMessage::ModelSpeeds(supervisor.model_speeds())).await?;
-    send.send(&NodeMessage::Facts(Box::new(facts))).await?;
-    let mut report = (*reported.report).clone();
-    // The report may be from before a sleep, and coordinators go by its clock.
-    report.wall_ms = pomona_clocks::wall_ms();
-    send.send(&NodeMessage::Report(Box::new(report))).await?;
-    if !reported.progress.is_empty() {
-        send.send(&NodeMessage::Progress(reported.progress.clone())).await?;
-    }
-    if !reported.length_refusals.0.is_empty() {
-        send.send(&NodeMessage::LengthRefusals(reported.length_refusals.clone())).await?;
-    }
-    if !reported.kill_causes.is_empty() {
-        send.send(&NodeMessage::KillCauses(reported.kill_causes.clone())).await?;
-    }
-    send.send(&NodeMessage::GateCounters(Box::new(reported.gate_counters.clone()))).await?;
-    send.send(&NodeMessage::Speeds(reported.speeds)).await?;
-    Ok(())
 }
 
 /// Whether a certificate of 24 hours is due for renewal: at half its life, by the wall clock, which includes sleep. If

@@ -2,6 +2,7 @@
 //! once and kept beside it.
 
 mod collision;
+pub(crate) mod hub_origin;
 mod next_version;
 pub(crate) mod record;
 mod settings;
@@ -54,6 +55,7 @@ pub struct Store {
     scanned: watch::Receiver<bool>,
     /// Manifests by model, each with the time of its file.
     manifests: Arc<Mutex<Manifests>>,
+    hub_models: Arc<Mutex<BTreeSet<ModelName>>>,
 }
 
 type Manifests = BTreeMap<ModelName, (Option<SystemTime>, Arc<Manifest>)>;
@@ -96,6 +98,7 @@ impl Store {
             settings: Arc::default(),
             scanned: results.scanned.subscribe(),
             manifests: Arc::default(),
+            hub_models: Arc::default(),
         };
         let scanning = store.clone();
         tasks.spawn(async move {
@@ -136,6 +139,9 @@ impl Store {
         self.records.forget_removed();
         let found = rescan(&self.folder, &known, &self.records);
         self.settings.update(&self.folder, &found, &self.records);
+        let has_origin = |name: &&ModelName| hub_origin::read(&self.path(name)).is_some();
+        let hub_models = found.keys().filter(has_origin).cloned().collect();
+        *self.hub_models.lock() = hub_models;
         results.publish(found);
         // Only now: `is_being_promoted` tells other processes by this folder that requests may get the old version.
         for name in &promoted {
@@ -149,6 +155,11 @@ impl Store {
     pub(crate) fn promote(&self, model: &ModelName) {
         self.promotions.requested.lock().insert(model.clone());
         self.promotions.wake.notify_one();
+    }
+
+    /// The models with a record of the hub's commit.
+    pub(crate) fn hub_models(&self) -> BTreeSet<ModelName> {
+        self.hub_models.lock().clone()
     }
 
     pub(crate) fn versions(&self) -> watch::Receiver<Arc<Versions>> {

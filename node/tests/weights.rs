@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use pomona_common::ModelRecord;
 use pomona_link::TransferThrottle;
-use pomona_node::weights::{FetchError, WeightSources, fetch};
-use site::{Cluster, MODEL, Site, big_model};
+use pomona_node::weights::{FetchError, WeightSources};
+use site::{Cluster, MODEL, Site, big_model, fetch};
 
 const MIB: usize = 1 << 20;
 
@@ -45,8 +45,8 @@ async fn corrupt_source_is_dropped_and_another_completes() {
     // Every attempt fetches something, or reports that no source is left: others are asked then.
     for attempt in 1.. {
         match get(&cluster, &to, &record, &[&damaged]).await {
-            Err(FetchError::Broken(_, why)) if why.contains("digest") && attempt < 10 => {}
-            Err(FetchError::NoSource(_, why)) if why.contains("digest") => break,
+            Err(FetchError::Broken(_, why)) if why.reason.contains("digest") && attempt < 10 => {}
+            Err(FetchError::NoSource(_, why)) if why.reason.contains("digest") => break,
             other => panic!("attempt {attempt}: {other:?}"),
         }
     }
@@ -113,5 +113,8 @@ async fn unauthorised_peers_and_mismatched_content_are_rejected() {
     let stranger = Cluster::new();
     from.members.send_replace(Arc::new([from.id, to.id].into()));
     let refused = get(&stranger, &to, &record, &[&from]).await;
-    assert!(matches!(&refused, Err(FetchError::NoSource(_, why)) if why.contains("reach")), "{refused:?}");
+    assert!(
+        matches!(&refused, Err(FetchError::NoSource(_, why)) if why.reason.contains("reach")),
+        "{refused:?}"
+    );
 }

@@ -31,6 +31,7 @@ mod swap;
 mod tail;
 mod unload;
 mod update;
+mod uplink;
 
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
@@ -88,6 +89,11 @@ const IGNORED_SCENARIOS: &[(&str, Scenario, &str)] = &[
     ("paths", paths::run, NAMESPACES),
     ("mdns_flood", mdns_flood::run, NAMESPACES),
     ("rough_links", rough_links::run, NAMESPACES),
+    ("uplink_outage", uplink::outage, NAMESPACES),
+    ("uplink_own_pull", uplink::own_pull_in_an_outage, NAMESPACES),
+    ("uplink_sleeping_source", uplink::sleeping_source, NAMESPACES),
+    ("uplink_unwanted_copy", uplink::unwanted_copy, NAMESPACES),
+    ("uplink_near_source", uplink::near_source, NAMESPACES),
     ("memory", memory::run, CGROUP),
     ("served_memory", served_memory::run, CGROUP),
     ("key_limits", key_limits::run, LONG),

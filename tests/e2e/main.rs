@@ -38,6 +38,7 @@ mod frozen;
 mod gates;
 mod golden;
 mod gpu_limits;
+mod hub_copies;
 mod image_clients;
 mod images;
 mod install;

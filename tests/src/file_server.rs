@@ -19,6 +19,10 @@ const MAX_REQUESTS: usize = 1000;
 const SEARCH_INDEX: &str = "search.jsonl";
 /// While a folder has this file, weights stop half-way.
 const HOLD: &str = "hold";
+/// In a served folder: the head of each request, one a line.
+const REQUESTS: &str = "requests.log";
+/// The commit of [`Hub::with_commit`].
+pub const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 
 /// Returns the base URL.
 pub fn serve(folder: &Path) -> String {
@@ -46,6 +50,9 @@ fn serve_at(address: &str, folder: &Path) -> String {
 fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
     let lines = BufReader::new(client).lines().map_while(Result::ok);
     let head: String = lines.take_while(|line| !line.is_empty()).collect();
+    if let Ok(mut log) = fs::File::options().append(true).open(folder.join(REQUESTS)) {
+        writeln!(log, "{head}")?;
+    }
     let path = head.split([' ', '?']).nth(1).unwrap_or_default();
     if path.contains("/stalled/") {
         client.set_read_timeout(Some(Duration::from_secs(60)))?;
@@ -110,6 +117,25 @@ impl Hub {
         let hub = Self { url: serve(folder.path()), folder };
         hub.list(name, "mlx");
         hub
+    }
+
+    /// A hub that names the commit of a model, as the public one does. `summary` has further fields, and `model` is moved.
+    pub fn with_commit(name: &str, model: &Path, mut summary: Value) -> Self {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let files = publish_folder(folder.path(), name, model);
+        fs::rename(&files, files.with_file_name(COMMIT)).expect("a folder");
+        fs::write(folder.path().join(REQUESTS), "").expect("a file");
+
+        let listing = folder.path().join(format!("api/models/{name}/revision/main"));
+        let listed: Value = serde_json::from_slice(&fs::read(&listing).expect("a listing")).expect("JSON");
+        (summary["sha"], summary["siblings"]) = (json!(COMMIT), listed["siblings"].clone());
+        fs::write(listing, summary.to_string()).expect("a listing");
+        Self { url: serve(folder.path()), folder }
+    }
+
+    /// The heads of the requests so far, of a hub [with a commit](Hub::with_commit).
+    pub fn requests(&self) -> String {
+        fs::read_to_string(self.folder.path().join(REQUESTS)).expect("a log")
     }
 
     /// Stops downloads of weights half-way, and returns how many bytes of this model's arrive. The hub answers no other

@@ -10,6 +10,8 @@ use crate::lan::command_on;
 use crate::memory_group::MemoryGroup;
 use crate::{MODEL, ModelWeights, admin_at, host, processes, programs, real_engine};
 
+/// No program can listen on port 0.
+const CLOSED_HUB: &str = "http://127.0.0.1:0";
 const GPU_FAULT: &str = "gpu-fault";
 /// The commands that start a real engine without the machine's node.
 const WITH_OWN_ENGINE: [&str; 2] = ["bench", "selftest"];
@@ -416,7 +418,8 @@ impl Machine {
             .env("POMONA_NODE_QUIC", format!("{listens}:0"))
             .env("POMONA_FIRST_MODEL", "none")
             .env("NO_COLOR", "1")
-            // The developer's token and cache of the hub stay out of tests.
+            // The real hub, and the developer's token and cache of it, stay out of tests.
+            .env("HF_ENDPOINT", CLOSED_HUB)
             .env("HF_TOKEN_PATH", self.path("huggingface/token"))
             .env("HF_HUB_CACHE", self.path("huggingface/hub"))
             .env_remove("HF_TOKEN")

@@ -18,8 +18,13 @@ pub fn write(folder: &Path, version: usize) {
 
 /// The same with another hidden size. Its weights take about 28 bytes times the square of that.
 pub fn write_wide(folder: &Path, version: usize, width: usize) {
+    write_layers(folder, version, width, 1);
+}
+
+/// The same with several layers, for more weights than the widest layer has.
+pub fn write_layers(folder: &Path, version: usize, width: usize, layers: usize) {
     let config = json!({
-        "model_type": "llama", "hidden_size": width, "intermediate_size": width, "num_hidden_layers": 1,
+        "model_type": "llama", "hidden_size": width, "intermediate_size": width, "num_hidden_layers": layers,
         "num_attention_heads": 1, "head_dim": width, "vocab_size": VOCAB, "rms_norm_eps": 1e-5,
         "max_position_embeddings": CONTEXT, "tie_word_embeddings": false,
     });
@@ -33,7 +38,7 @@ pub fn write_wide(folder: &Path, version: usize, width: usize) {
     ] {
         fs::write(folder.join(name), content).unwrap();
     }
-    fs::write(folder.join("model.safetensors"), weights(version, width)).unwrap();
+    fs::write(folder.join("model.safetensors"), weights(version, width, layers)).unwrap();
 }
 
 /// The character that a real engine's greedy answer repeats.
@@ -66,9 +71,9 @@ fn tokenizer() -> Value {
     })
 }
 
-fn weights(version: usize, width: usize) -> Vec<u8> {
+fn weights(version: usize, width: usize, layers: usize) -> Vec<u8> {
     let favoured_row = favourite(version) as usize - ' ' as usize;
-    safetensors(llama_shapes(VOCAB, width, width, 1), |name, index| {
+    safetensors(llama_shapes(VOCAB, width, width, layers), |name, index| {
         if name == "lm_head" && index / width == favoured_row { 0.5 } else { 0.01 }
     })
 }

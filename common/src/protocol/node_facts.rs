@@ -12,6 +12,7 @@ use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::request_outcome::RequestOutcomes;
 use crate::protocol::stall_cause::StallCause;
+use crate::protocol::weights::CopySource;
 
 /// Callers that a node names at most.
 pub const MAX_BUSIEST_CALLERS: usize = 4;
@@ -55,4 +56,16 @@ pub struct NodeFacts {
     /// The latest position, with its epoch, of the API keys that the node has. It ignores keys from earlier positions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys_position: Option<u64>,
+    /// The source of the copy that is running.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_source: Option<CopySource>,
+    /// Models whose copy waits for a connection to a source. Such a copy has not failed.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub interrupted_copies: BTreeSet<ModelName>,
+    /// Stored models with a [record of the hub's commit](crate::protocol::hub_origin).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub hub_models: BTreeSet<ModelName>,
+    /// Whether the node takes such models from the hub, and the hub did not fail its latest try.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub uses_hub: bool,
 }

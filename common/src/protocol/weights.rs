@@ -12,10 +12,25 @@ use crate::protocol::kv_permit::KvTicket;
 /// quickly.
 pub const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
 
+/// The reason with which a receiver closes a session that brought a wrong chunk. A relay then prefers other holders.
+pub const DAMAGED_CLOSE_REASON: &str = "chunk digest mismatch";
+
+/// Where a running copy gets its bytes. Never rename a variant: the names are on the wire and in JSON.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopySource {
+    Hub,
+    /// Other nodes, directly.
+    Nodes,
+    /// Other nodes, through a coordinator.
+    Relay,
+}
+
 /// First message on a stream of a weights session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WeightsRequest {
-    /// The manifest of a model: one [`Manifest`] follows.
+    /// The manifest of a model: one [`Manifest`] follows, and then its
+    /// [`HubOrigin`](super::hub_origin::HubOrigin) if the node has one.
     Manifest(ModelName),
     /// One chunk: its bytes follow, and the end of the stream.
     Chunk {

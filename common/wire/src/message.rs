@@ -4,6 +4,7 @@ use pomona_common::protocol::admin::AdminFrame;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::hub_origin::HubOrigin;
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
@@ -12,7 +13,7 @@ use pomona_common::vision::VisionSpec;
 use pomona_common::{Failure, SamplingDefaults, limits};
 
 use crate::error::WireError;
-use crate::{engine_command, positional, stream_request};
+use crate::{engine_command, named, positional, stream_request};
 
 /// A value that is sent in frames.
 pub trait Message: Sized {
@@ -103,3 +104,18 @@ message!(RenewAnswer, kind 13, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
 message!(SamplingDefaults, kind 14, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
 message!(AdminFrame, kind 15, versions 1 to 1, limit limits::CONTROL_FRAME_BYTES);
 message!(Result<Option<VisionSpec>, Failure>, kind 16, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
+
+impl Message for HubOrigin {
+    const KIND: u8 = 17;
+    const VERSION: u8 = 1;
+    const OLDEST: u8 = 1;
+    const LIMIT: usize = limits::CONTROL_FRAME_BYTES;
+
+    fn encode_payload(&self, _protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
+        named::encode(self, frame)
+    }
+
+    fn decode_payload(payload: &[u8]) -> Result<Self, WireError> {
+        named::decode_skippable(payload)
+    }
+}

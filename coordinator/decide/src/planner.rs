@@ -160,8 +160,15 @@ impl<'a> Planning<'a> {
             // The node stores an old version, which stays loaded so that its requests finish while the update is
             // copied.
             Err(Rejected::OtherContents) if site.is_outdated(model) => None,
+            Err(Rejected::NotStored) if self.awaits_source(site, name) => None,
             Err(rejected) => Some(rejected.to_string()),
         }
+    }
+
+    /// Whether a begun copy may go on when an absent machine returns. Its node reports it as failed after a day.
+    fn awaits_source(&self, site: &Site<'a>, model: &ModelName) -> bool {
+        let is_any_away = self.state.nodes.keys().any(|id| !self.sites.contains_key(id));
+        is_any_away && site.node.has_begun_copy(model) && site.serves(model)
     }
 
     /// Unloads the lowest-priority models from nodes whose planned weights exceed their memory.

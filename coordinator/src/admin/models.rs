@@ -98,7 +98,7 @@ async fn remove_copies(
     if !holders.is_empty() {
         record_action(&admin, "model.delete", name.clone(), holders.join(", ")).await;
     }
-    nodes.values().for_each(|node| node.withdraw_copy(&model));
+    nodes.keys().for_each(|id| admin.backend.sessions.withdraw_copy(*id, &model));
     let calls = nodes.values().map(|node| call_store(node, StoreRequest::Remove(model.clone())));
     let replies = join_all(calls).await;
     let (mut removal, mut cleared) = (Removal::default(), Vec::new());

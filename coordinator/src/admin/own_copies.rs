@@ -1,4 +1,4 @@
-//! Copies a model of the cluster to one node at its own request. The order lasts as long as the node's session, and
+//! Copies a model of the cluster to one node at its own request. Only this coordinator has the order, and
 //! the caller repeats its request until the copy has arrived, so no state is replicated.
 
 use pomona_admin::models::{self as api, CopyRequest, NodeProgress, Pull, Stage};
@@ -9,7 +9,7 @@ use pomona_decide::{ClusterState, Replicas};
 
 use super::audit::record_action;
 use super::membership::find;
-use super::pulls::progress;
+use super::pulls::{copying_stage, progress};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, not_found, unavailable};
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
@@ -37,13 +37,18 @@ async fn copy(
         )),
         rejected => conflict(format!("{model} is not copied to {node}: {rejected}")),
     };
+    let requested = admin.backend.sessions.requested_copies(id);
     let connected = admin.backend.sessions.get(id);
     let Some(connected) = connected.filter(|connected| connected.snapshot().report.is_some()) else {
-        let stage = blocked("its node is not connected");
+        let reason = "its node is not connected";
+        let stage = if requested.contains(&model) { Stage::waiting(reason) } else { blocked(reason) };
         return Ok(NodeProgress { node, stage });
     };
-    let requested = connected.requested_copies();
-    if requested.contains(&model) {
+    // Another coordinator may have ordered it.
+    let snapshot = connected.snapshot();
+    let has_begun = snapshot.facts.interrupted_copies.contains(&model)
+        || snapshot.progress_of(&model).is_some_and(|running| running.is_copy);
+    if requested.contains(&model) || has_begun {
         policy_allows_copy(&state, id, &model).map_err(refused)?;
     } else {
         let others = requested.iter().filter_map(|name| state.catalogue.get(name));
@@ -51,15 +56,15 @@ async fn copy(
         let nodes = inventory(&admin.backend.sessions);
         admit_own_copy(&state, &nodes, (id, record), reserved, wall_s()).map_err(refused)?;
     }
-    let stage = if connected.snapshot().stores(record) {
+    let stage = if snapshot.stores(record) {
         stored_stage(&admin, &state, id, &model).await
     } else if request.dry_run {
         let total = record.disk_bytes();
-        replica_limit(&state, id, &model).map_or(Stage::Copying { done: 0, total }, blocked)
+        replica_limit(&state, id, &model).map_or(Stage::copy_of(total), blocked)
     } else {
         if !requested.contains(&model) {
             record_action(&admin, "model.pull", name, node.clone()).await;
-            connected.request_copy(record);
+            admin.backend.sessions.request_copy(id, &model);
         }
         copy_stage(&admin, &connected, record)
     };
@@ -73,17 +78,20 @@ fn blocked(reason: impl ToString) -> Stage {
 
 fn copy_stage(admin: &Admin, node: &Connected, record: &ModelRecord) -> Stage {
     let snapshot = node.snapshot();
-    if let Some(running) = snapshot.progress_of(&record.name) {
-        return Stage::Copying { done: running.done, total: running.total };
+    if snapshot.progress_of(&record.name).is_some() {
+        return copying_stage(&snapshot, &record.name);
     }
-    let nodes = admin.backend.sessions.all();
-    if !nodes.values().any(|other| other.snapshot().stores(record) && other.gives_through()) {
+
+    let mut holders = admin.backend.sessions.all();
+    holders.retain(|_, other| other.snapshot().stores(record));
+    let awaits_holder = holders.is_empty() && snapshot.facts.interrupted_copies.contains(&record.name);
+    if !awaits_holder && !holders.values().any(|other| other.gives_through()) {
         return blocked("no connected machine supplies it");
     }
     if snapshot.has_failed(&record.name) {
         return blocked("the copy failed: see `pomona logs` there");
     }
-    Stage::Copying { done: 0, total: 0 }
+    copying_stage(&snapshot, &record.name)
 }
 
 async fn stored_stage(admin: &Admin, state: &ClusterState, node: NodeId, model: &ModelName) -> Stage {

@@ -8,18 +8,17 @@ mod targets;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_admin::models::{self as api, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, Stage};
 use pomona_admin::unknown_name;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
-use pomona_common::{ModelName, NodeId};
+use pomona_common::{ModelName, NodeId, limits};
 use pomona_decide::{Command, Replicas};
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::progress::is_offered;
-pub(super) use self::progress::progress;
+pub(super) use self::progress::{copying_stage, progress, waiting_stage};
 use self::targets::{Candidate, candidates, downloader, select};
 use super::audit::record_action;
 use super::membership::named;
@@ -28,8 +27,6 @@ use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not
 use crate::nodes::model_updates::taken_name;
 
 const MAX_RUNNING_PULLS: usize = 16;
-/// Time limit of a download, and again of the copies.
-const PHASE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// The pulls that this coordinator sees through. They end with its admin API.
 #[derive(Default)]
@@ -165,7 +162,7 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
         }
         Ok(())
     };
-    tokio::time::timeout(PHASE_TIMEOUT, downloaded).await.map_err(unavailable)??;
+    tokio::time::timeout(limits::COPY_TIMEOUT, downloaded).await.map_err(unavailable)??;
 
     let (state, model) = (current(admin).await?, &pull.model);
     let mut policy = state.placement.policy(model);
@@ -182,7 +179,7 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
             tokio::time::sleep(PULL_POLL_INTERVAL).await;
         }
     };
-    let _ = tokio::time::timeout(PHASE_TIMEOUT, copied).await;
+    let _ = tokio::time::timeout(limits::COPY_TIMEOUT, copied).await;
     unpin(&caller.for_cleanup(), model, &added).await
 }
 

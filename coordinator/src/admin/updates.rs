@@ -4,6 +4,7 @@ use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::updates::HolderStage;
 
+use super::pulls::{copying_stage, waiting_stage};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, not_found};
 use crate::nodes::inventory::inventory;
 use crate::nodes::model_updates::with_updates;
@@ -36,14 +37,15 @@ async fn progress(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Upd
 }
 
 fn stage(admin: &Admin, node: NodeId, model: &ModelName, holder: HolderStage) -> Stage {
-    let reported = admin.backend.sessions.get(node).map(|node| node.snapshot().progress.clone());
-    let copy = reported.into_iter().flatten().find(|one| one.is_copy && one.model == *model);
-    let (done, total) = copy.map_or((0, 0), |copy| (copy.done, copy.total));
+    let snapshot = admin.backend.sessions.get(node).map(|node| node.snapshot()).unwrap_or_default();
+    let next = model.next_version();
+    let waiting = || waiting_stage(admin, &admin.backend.replica.known(), node, &next);
+
     match holder {
-        HolderStage::Copying => Stage::Copying { done, total },
+        HolderStage::Copying => waiting().unwrap_or_else(|| copying_stage(&snapshot, &next)),
         HolderStage::Loading => Stage::Loading { done: 0, total: 0 },
         HolderStage::Ready => Stage::Ready,
-        HolderStage::Blocked(reason) => Stage::Blocked { reason },
+        HolderStage::Blocked(reason) => waiting().unwrap_or(Stage::Blocked { reason }),
         HolderStage::Failed(reason) => Stage::Failed { reason },
     }
 }

@@ -11,14 +11,10 @@ use pomona_api::Backend;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts, limits};
-use pomona_decide::planner::policy_allows_copy;
-use pomona_decide::updates::VersionCopy;
 use pomona_decide::{ClusterState, Lease};
 
 use crate::coordinators::peers::{Peers, is_removed};
 use crate::endpoint::backend::CoordinatorBackend;
-use crate::nodes::connected::Connected;
-use crate::nodes::inventory::inventory;
 use crate::nodes::readiness::is_team_ready;
 use crate::nodes::rented::{is_of_team, is_rented, may_dial, may_know};
 use crate::nodes::sessions::Sessions;
@@ -47,51 +43,6 @@ pub(crate) struct SentState {
     contexts: BTreeMap<ModelName, u32>,
     facts: CoordinatorFacts,
     keys: keys::SentKeys,
-    /// Open fetch orders.
-    orders: BTreeMap<ModelName, SentOrder>,
-}
-
-struct SentOrder {
-    /// Kept for the cancellation, by when the catalogue may have lost the model.
-    record: ModelRecord,
-    sources: Sources,
-}
-
-/// Where a node can fetch a model.
-#[derive(Default, PartialEq)]
-struct Sources {
-    /// Nodes that it can dial.
-    direct: Vec<SocketAddr>,
-    /// Whether this coordinator can relay the weights.
-    is_relayed: bool,
-}
-
-impl Sources {
-    /// `update` is the order, if `record` is a next version.
-    fn find(
-        state: &ClusterState,
-        sessions: &Sessions,
-        node: NodeId,
-        address: SocketAddr,
-        record: &ModelRecord,
-        update: Option<&VersionCopy>,
-    ) -> Self {
-        let mut sources = Self::default();
-        for (id, other) in sessions.all() {
-            let has_it = match update {
-                Some(copy) => copy.sources.contains(&id),
-                None => other.snapshot().stores(record),
-            };
-            if id == node || !has_it || !other.gives_through() {
-                continue;
-            }
-            if may_dial(state, node, id) {
-                sources.direct.extend(other.gives_at(address));
-            }
-            sources.is_relayed = true;
-        }
-        sources
-    }
 }
 
 impl SentState {
@@ -185,7 +136,7 @@ impl SentState {
             return None;
         }
         let epoch = state.epoch;
-        *self = Self { epoch, orders: std::mem::take(&mut self.orders), ..Self::default() };
+        *self = Self { epoch, ..Self::default() };
         Some(CoordinatorMessage::Epoch { epoch, sets: agreed_names(state).collect() })
     }
 
@@ -290,82 +241,12 @@ impl SentState {
         self.comfort = None;
         self.keys_required = None;
     }
-
-    /// Orders to fetch planned models, last copies, requested ones and updates that the node lacks, if they have changed.
-    pub(crate) fn fetch_orders(
-        &mut self,
-        state: &ClusterState,
-        node: NodeId,
-        connected: &Connected,
-        sessions: &Sessions,
-    ) -> Vec<CoordinatorMessage> {
-        let snapshot = connected.snapshot();
-        let target = state.plan.nodes.get(&node).into_iter();
-        let last_copies = sessions.last_copy_orders.of(node, state, || inventory(sessions));
-        let (requested, forbidden): (Vec<ModelName>, Vec<ModelName>) =
-            connected.requested_copies().into_iter().partition(|name| {
-                state.catalogue.contains_key(name) && policy_allows_copy(state, node, name).is_ok()
-            });
-        for name in &forbidden {
-            connected.withdraw_copy(name);
-        }
-        let mut missing: Vec<&ModelRecord> = target
-            .flat_map(|target| target.models.keys())
-            // The next plan drops a deleted model, but a copy that has begun is not interrupted.
-            .filter(|name| !snapshot.removed.contains(*name) || state.placement.policy(name).copies_to(node))
-            .chain(&last_copies)
-            .chain(&requested)
-            .filter(|name| snapshot.stored_as(name).is_none())
-            .filter_map(|name| state.catalogue.get(name))
-            .collect();
-        let updates = sessions.version_orders.of(node, state, || inventory(sessions));
-        missing.extend(updates.iter().map(|copy| &copy.record));
-        // The plan and the orders follow a private mark only in their next round.
-        missing.retain(|record| may_know(state, node, &record.name));
-        let mut fetch_orders = self.cancel_orders_except(&missing);
-        let requester = connected.session.remote_address();
-        for record in missing {
-            let update = updates.iter().find(|copy| copy.record.name == record.name);
-            let sources = Sources::find(state, sessions, node, requester, record, update);
-            let has_no_source = sources.direct.is_empty() && !sources.is_relayed;
-            let sent = self.orders.get(&record.name);
-            if has_no_source || sent.is_some_and(|sent| sent.sources == sources && sent.record == *record) {
-                continue;
-            }
-            if !sources.direct.is_empty() {
-                fetch_orders.push(CoordinatorMessage::Fetch {
-                    record: record.clone(),
-                    sources: sources.direct.clone(),
-                });
-            }
-            if sources.is_relayed {
-                fetch_orders.push(CoordinatorMessage::Through(record.clone()));
-            }
-            self.orders.insert(record.name.clone(), SentOrder { record: record.clone(), sources });
-        }
-        fetch_orders
-    }
-
-    /// Cancels the orders of models that are stored by now, no longer planned, or out of the catalogue.
-    fn cancel_orders_except(&mut self, missing: &[&ModelRecord]) -> Vec<CoordinatorMessage> {
-        let mut cancellations = Vec::new();
-        self.orders.retain(|name, sent| {
-            let is_missing = missing.iter().any(|record| record.name == *name);
-            if !is_missing {
-                // An order without sources cancels the earlier one.
-                cancellations
-                    .push(CoordinatorMessage::Fetch { record: sent.record.clone(), sources: Vec::new() });
-            }
-            is_missing
-        });
-        cancellations
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use pomona_common::policy::spending::IngressId;
-    use pomona_common::{BatchOwner, BlobDigest, BlobRef, ClusterId, FileId, ModelDigests};
+    use pomona_common::{BatchOwner, BlobDigest, BlobRef, ClusterId, FileId};
     use pomona_decide::{BatchCommand, Command, NewFile, Proposal, Reply, apply_proposal};
 
     use super::*;
@@ -391,29 +272,6 @@ mod tests {
         commit(1, Command::Found(ClusterId::from_bits(1)));
         assert!(commit(2, Command::AdmitNode { id: node, name, now_s: 1 }) > 0);
         assert_eq!(commit(3, upload.into()), 0);
-    }
-
-    #[test]
-    fn an_order_is_cancelled_once_even_if_the_catalogue_has_lost_its_model() {
-        let record = ModelRecord {
-            name: "coder".parse().unwrap(),
-            digests: ModelDigests::default(),
-            weight_bytes: 20 << 30,
-            dequantized_bytes: 0,
-            kv_bytes_per_token: 0,
-            context: 0,
-            created_s: 0,
-        };
-        let mut sent = SentState::default();
-        let order =
-            SentOrder { record: record.clone(), sources: Sources { direct: Vec::new(), is_relayed: true } };
-        sent.orders.insert(record.name.clone(), order);
-        assert!(sent.cancel_orders_except(&[&record]).is_empty());
-        assert!(matches!(
-            &sent.cancel_orders_except(&[])[..],
-            [CoordinatorMessage::Fetch { record: own, sources }] if *own == record && sources.is_empty()
-        ));
-        assert!(sent.cancel_orders_except(&[]).is_empty());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! One connected node: its session, its hello, what it has reported, and what this coordinator has asked of it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use pomona_common::machine::report::{NodeReport, REPORT_LAG};
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol_versions::VISION_SINCE;
-use pomona_common::{Class, MachineRole, ModelName, ModelRecord, Request, limits};
+use pomona_common::{Class, MachineRole, ModelRecord, Request, limits};
 use pomona_decide::dispatch::{InFlightRequests, RequestKind};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
@@ -25,8 +25,6 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_millis(2500);
 const MAX_RECENT_ENDS: usize = 64;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after which a requested copy that keeps failing is given up.
-const REQUESTED_COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct Hello {
     pub(crate) name: String,
@@ -52,8 +50,6 @@ pub(crate) struct Connected {
 struct SoftState {
     snapshot: Arc<Snapshot>,
     in_flight: InFlightRequests,
-    /// Models of the catalogue that it has asked for and does not store yet, and since when.
-    requested: BTreeMap<ModelName, Instant>,
     /// KV that it may fetch for requests in flight.
     kv_requests: Vec<Arc<KvRequest>>,
     /// When this coordinator's latest requests other than batch ended there.
@@ -97,29 +93,8 @@ impl Connected {
         self.soft().in_flight
     }
 
-    /// Records the models in its store, which ends the requests for them.
     pub(crate) fn set_stored(&self, models: Vec<ModelRecord>) {
-        let SoftState { snapshot, requested, .. } = &mut *self.soft();
-        Arc::make_mut(snapshot).set_stored(models);
-        requested.retain(|name, _| snapshot.stored_as(name).is_none());
-    }
-
-    /// Orders a copy outside the plan, unless the model has arrived meanwhile.
-    pub(crate) fn request_copy(&self, record: &ModelRecord) {
-        let mut soft = self.soft();
-        if soft.snapshot.stored_as(&record.name).is_none() {
-            soft.requested.insert(record.name.clone(), Instant::now());
-        }
-    }
-
-    pub(crate) fn withdraw_copy(&self, model: &ModelName) {
-        self.soft().requested.remove(model);
-    }
-
-    pub(crate) fn requested_copies(&self) -> Vec<ModelName> {
-        let mut soft = self.soft();
-        soft.requested.retain(|_, since| since.elapsed() < REQUESTED_COPY_TIMEOUT);
-        soft.requested.keys().cloned().collect()
+        self.snapshot_mut().set_stored(models);
     }
 
     /// Protocol version of the node or of its engine, whichever is lower.

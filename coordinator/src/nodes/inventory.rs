@@ -19,6 +19,7 @@ fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Opt
     let snapshot = connected.snapshot();
     Some(NodeInventory::of(NodeSessionView {
         protocol: connected.session.version(),
+        is_far: connected.session.is_far(),
         report: snapshot.report.as_ref()?,
         report_age: connected.report_age(),
         facts: &snapshot.facts,

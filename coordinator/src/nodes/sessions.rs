@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::join::duplicate_message;
-use pomona_common::{KeyPrint, NodeId, limits};
+use pomona_common::{KeyPrint, ModelName, NodeId, limits};
 use pomona_decide::TeamOffer;
 use pomona_link::{CloseCode, LinkError};
 use pomona_raft::Replica;
@@ -14,6 +15,7 @@ use crate::activity::flows::Flows;
 use crate::activity::telemetry::Collector;
 use crate::nodes::connected::Connected;
 use crate::nodes::copy_orders::{LastCopyOrders, VersionOrders};
+use crate::nodes::order_book::OrderBook;
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
@@ -34,6 +36,8 @@ pub(crate) struct Sessions {
     pub(crate) copy_on_demand: bool,
     pub(crate) last_copy_orders: LastCopyOrders,
     pub(crate) version_orders: VersionOrders,
+    /// By node, also while it is away. Locked before the sessions.
+    pub(super) order_books: Mutex<BTreeMap<NodeId, OrderBook>>,
 }
 
 impl Sessions {
@@ -64,6 +68,22 @@ impl Sessions {
             stopped.pop_first();
         }
         stopped.insert(id);
+    }
+
+    /// Orders a copy outside the plan.
+    pub(crate) fn request_copy(&self, node: NodeId, model: &ModelName) {
+        self.order_books.lock().entry(node).or_default().requested.insert(model.clone(), Instant::now());
+    }
+
+    pub(crate) fn withdraw_copy(&self, node: NodeId, model: &ModelName) {
+        if let Some(book) = self.order_books.lock().get_mut(&node) {
+            book.withdraw(model);
+        }
+    }
+
+    pub(crate) fn requested_copies(&self, node: NodeId) -> Vec<ModelName> {
+        let books = self.order_books.lock();
+        books.get(&node).into_iter().flat_map(|book| book.requested.keys().cloned()).collect()
     }
 
     pub(crate) fn offer(&self) -> Arc<TeamOffer> {
@@ -163,7 +183,7 @@ impl Drop for Registered<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use pomona_link::{Purpose, Role, Session};
 

@@ -195,6 +195,8 @@ impl Snapshot {
         for lengths in memory.iter_mut().map(|memory| &mut memory.lengths).chain([lengths]) {
             lengths.retain(|model, _| self.stored_as(model).is_some());
         }
+        facts.hub_models.retain(|model| self.stored_as(model).is_some());
+        facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
         if facts.keys_position != self.facts.keys_position {
             self.keys_position_since = Some(Instant::now());
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::kv_permit::KvTicket;
-use pomona_common::protocol::weights::{CHUNK_BYTES, WeightsRequest};
+use pomona_common::protocol::weights::{CHUNK_BYTES, DAMAGED_CLOSE_REASON, WeightsRequest};
 use pomona_common::protocol_versions::KV_TRANSFERS_SINCE;
 use pomona_common::{ModelName, NodeId, limits};
 use pomona_link::{Forwarding, FrameReceiver, FrameSender, LinkError, Session, TransferThrottle, splice_kv};
@@ -30,9 +30,13 @@ const MAX_RELAYED_KV_TRANSFERS: usize = 4 * limits::KV_TRANSFERS;
 const MAX_STREAMS_PER_NODE: usize = 64;
 /// Time limit for a node's request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that a source has to dial before it is asked again, `SOURCE_DIAL_ATTEMPTS` times in all.
-const SOURCE_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-const SOURCE_DIAL_ATTEMPTS: usize = 8;
+/// Time that a source has to dial before it is asked again.
+const SOURCE_DIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which all holders are asked, and not only the preferred ones.
+const PREFERRED_SOURCE_TIME: Duration = Duration::from_secs(3);
+const SOURCE_DIAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// A process that stops ends its streams just before their session.
+const SESSION_END_DELAY: Duration = Duration::from_millis(250);
 /// Longest time without progress. A first manifest takes as long as reading the model.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time without requests after which a session is closed.
@@ -50,6 +54,43 @@ pub(crate) struct WeightsRelay {
     kv_slots: Semaphore,
     pace: TransferThrottle,
     turn: AtomicUsize,
+    /// For a node whose last session brought a wrong chunk: the sources of that session.
+    suspects: Mutex<BTreeMap<NodeId, BTreeSet<NodeId>>>,
+}
+
+/// The session of a node that wants weights or KV.
+struct Asker {
+    node: NodeId,
+    session: Session,
+    suspects: BTreeSet<NodeId>,
+    sources: Mutex<BTreeSet<NodeId>>,
+}
+
+/// Holders with the lowest rank are asked first.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_suspect: bool,
+    /// Only for a manifest, which the record of the hub's commit follows.
+    lacks_hub_origin: bool,
+    is_far: bool,
+}
+
+impl Asker {
+    fn rank(&self, request: &WeightsRequest, id: NodeId, holder: &Connected) -> Rank {
+        Rank {
+            is_suspect: self.suspects.contains(&id),
+            lacks_hub_origin: matches!(
+                request,
+                WeightsRequest::Manifest(model) if !holder.snapshot().facts.hub_models.contains(model)
+            ),
+            is_far: holder.session.is_far(),
+        }
+    }
+
+    /// Lets the node wait for a source. A stream that ends alone tells it that a source has refused.
+    fn interrupt(&self) {
+        self.session.close("no source is connected");
+    }
 }
 
 struct Open {
@@ -63,6 +104,11 @@ impl Open {
     fn is_idle(&self) -> bool {
         Arc::strong_count(&self.in_use) == 1 && self.used.elapsed() >= IDLE_TIMEOUT
     }
+}
+
+/// Whether a source whose stream has failed is gone, and has not refused.
+async fn has_ended(source: &Session) -> bool {
+    tokio::time::timeout(SESSION_END_DELAY, source.ended()).await.is_ok()
 }
 
 impl WeightsRelay {
@@ -79,6 +125,7 @@ impl WeightsRelay {
             kv_slots: Semaphore::new(MAX_RELAYED_KV_TRANSFERS),
             pace,
             turn: AtomicUsize::new(0),
+            suspects: Mutex::default(),
         }
     }
 
@@ -87,7 +134,9 @@ impl WeightsRelay {
         let Some(node) = session.peer().role.node() else {
             return;
         };
-        self.guard(node, &session, self.answer(node, &session)).await;
+        let suspects = self.suspects.lock().get(&node).cloned().unwrap_or_default();
+        let asker = Arc::new(Asker { node, session: session.clone(), suspects, sources: Mutex::default() });
+        self.guard(node, &session, self.answer(&asker)).await;
     }
 
     /// Keeps the session of a node that serves weights while others request them.
@@ -141,24 +190,28 @@ impl WeightsRelay {
         self.open.lock()
     }
 
-    async fn answer(self: &Arc<Self>, node: NodeId, session: &Session) -> &'static str {
+    async fn answer(self: &Arc<Self>, asker: &Arc<Asker>) -> &'static str {
         let mut streams = JoinSet::new();
         let mut checks = tokio::time::interval(IDLE_TIMEOUT);
         let mut asked = Instant::now();
         loop {
             tokio::select! {
-                stream = session.accept() => {
-                    let Ok((send, receive)) = stream else {
-                        return "the node has left";
+                stream = asker.session.accept() => {
+                    let (send, receive) = match stream {
+                        Ok(stream) => stream,
+                        Err(reason) => {
+                            self.note_end(asker, &reason);
+                            return "the node has left";
+                        }
                     };
                     asked = Instant::now();
                     if streams.len() >= MAX_STREAMS_PER_NODE {
                         continue;
                     }
-                    let this = self.clone();
+                    let (this, asker) = (self.clone(), asker.clone());
                     streams.spawn(async move {
-                        if let Err(error) = this.pass(node, send, receive).await {
-                            tracing::info!(%node, %error, "failed to relay weights or KV");
+                        if let Err(error) = this.pass(&asker, send, receive).await {
+                            tracing::info!(node = %asker.node, %error, "failed to relay weights or KV");
                         }
                     });
                 }
@@ -170,10 +223,22 @@ impl WeightsRelay {
         }
     }
 
+    /// Only the receiver checks chunks, and cannot tell which holder has sent a wrong one.
+    fn note_end(&self, asker: &Asker, reason: &LinkError) {
+        let (sources, mut suspects) = (asker.sources.lock().clone(), self.suspects.lock());
+        if reason.to_string().contains(DAMAGED_CLOSE_REASON) {
+            let state = self.replica.known();
+            suspects.retain(|id, _| state.nodes.contains_key(id));
+            suspects.insert(asker.node, sources);
+        } else if !sources.is_empty() {
+            suspects.remove(&asker.node);
+        }
+    }
+
     /// Passes one request to a node that can answer it, and the answer back.
     async fn pass(
         &self,
-        asker: NodeId,
+        asker: &Asker,
         send: FrameSender,
         mut receive: FrameReceiver,
     ) -> Result<(), LinkError> {
@@ -182,50 +247,77 @@ impl WeightsRelay {
             WeightsRequest::Manifest(model) | WeightsRequest::Chunk { model, .. } => {
                 self.pass_weights(asker, model, &request, send).await
             }
-            WeightsRequest::Kv(ticket) => self.pass_kv(asker, *ticket, (receive, send)).await,
+            WeightsRequest::Kv(ticket) => self.pass_kv(asker.node, *ticket, (receive, send)).await,
         }
     }
 
     async fn pass_weights(
         &self,
-        asker: NodeId,
+        asker: &Asker,
         model: &ModelName,
         request: &WeightsRequest,
         mut send: FrameSender,
     ) -> Result<(), LinkError> {
         let _slot = self.slots.acquire().await;
+        asker.session.limit_queue();
+
+        let (mut tried, mut was_refused) = (BTreeSet::new(), false);
+        loop {
+            let holders = || {
+                let mut holders = self.holders(asker.node, model);
+                holders.retain(|id, _| !tried.contains(id));
+                holders
+            };
+            let rank = |id: NodeId, holder: &Connected| asker.rank(request, id, holder);
+            let Some((source, node, _in_use)) = self.source(holders, rank).await else {
+                if !was_refused {
+                    asker.interrupt();
+                }
+                return Err(LinkError::Closed(format!("no node serves `{model}` through this coordinator")));
+            };
+            if matches!(request, WeightsRequest::Chunk { .. }) {
+                asker.sources.lock().insert(node);
+            }
+
+            let mut bytes = 0;
+            match self.forward(request, &source, &mut send, &mut bytes).await {
+                Ok(()) => {
+                    send.finish();
+                    return Ok(());
+                }
+                // This source is gone, lacks the data or cannot read it: try the next one.
+                Err(error) if bytes == 0 => {
+                    tracing::info!(%node, %error, %model, "the node does not serve a model that it reported as stored");
+                    was_refused |= !has_ended(&source).await;
+                    tried.insert(node);
+                }
+                Err(error) => {
+                    if has_ended(&source).await {
+                        asker.interrupt();
+                    }
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    async fn forward(
+        &self,
+        request: &WeightsRequest,
+        source: &Session,
+        send: &mut FrameSender,
+        bytes: &mut u64,
+    ) -> Result<(), LinkError> {
+        let (mut ask, mut answer) = source.open().await?;
+        ask.send(request).await?;
+        ask.finish();
+
         let forwarding = Forwarding {
             throttle: Some(&self.pace),
             max_bytes: CHUNK_BYTES.max(limits::MANIFEST_FRAME_BYTES as u64),
             stall_timeout: STALL_TIMEOUT,
         };
-        let mut failed = BTreeSet::new();
-        loop {
-            let holders = || {
-                let mut holders = self.holders(asker, model);
-                holders.retain(|id, _| !failed.contains(id));
-                holders
-            };
-            let no_source =
-                || LinkError::Closed(format!("no node serves `{model}` through this coordinator"));
-            let (source, node, _in_use) = self.source(holders).await.ok_or_else(no_source)?;
-            let (mut ask, mut answer) = source.open().await?;
-            ask.send(request).await?;
-            ask.finish();
-            let mut bytes = 0;
-            match forwarding.copy(&mut answer, &mut send, &mut bytes).await {
-                Ok(()) => {
-                    send.finish();
-                    return Ok(());
-                }
-                // This source lacks the data or cannot read it: try the next one.
-                Err(error) if bytes == 0 => {
-                    tracing::info!(%node, %error, %model, "the node does not serve a model that it reported as stored");
-                    failed.insert(node);
-                }
-                Err(error) => return Err(error),
-            }
-        }
+        forwarding.copy(&mut answer, send, bytes).await
     }
 
     /// Connects the target of a ticket with its source, which checks the ticket.
@@ -246,31 +338,36 @@ impl WeightsRelay {
             nodes.retain(|id, node| *id == ticket.source && node.session.version() >= KV_TRANSFERS_SINCE);
             nodes
         };
-        let source = self.source(holder).await;
+        let source = self.source(holder, |_, _| Rank::default()).await;
         let (source, _, _in_use) = source.ok_or_else(|| refused("the source of the KV is not reachable"))?;
         let (mut send, receive) = source.open().await?;
         send.send(&WeightsRequest::Kv(ticket)).await?;
         splice_kv((receive, send), target, &mut 0).await
     }
 
-    /// Session with one of the holders. Connected ones take turns; if there is none, all are asked to dial.
+    /// Session with one of the best holders, or with any if those do not dial. Connected ones take turns; if there is
+    /// none, all are asked to dial.
     async fn source(
         &self,
         holders: impl Fn() -> BTreeMap<NodeId, Arc<Connected>>,
+        rank: impl Fn(NodeId, &Connected) -> Rank,
     ) -> Option<(Session, NodeId, Arc<()>)> {
-        for _ in 0..SOURCE_DIAL_ATTEMPTS {
+        let began = Instant::now();
+        while began.elapsed() < SOURCE_DIAL_TIMEOUT {
             let came = self.came.notified();
-            let holders = holders();
-            if holders.is_empty() {
-                break;
+            let mut holders = holders();
+            let best = holders.iter().map(|(id, holder)| rank(*id, holder)).min()?;
+            if began.elapsed() < PREFERRED_SOURCE_TIME {
+                holders.retain(|id, holder| rank(*id, holder) <= best);
             }
+
             if let Some(there) = self.next_of(&holders) {
                 return Some(there);
             }
             for holder in holders.values() {
                 holder.give.notify_one();
             }
-            let _ = tokio::time::timeout(SOURCE_DIAL_TIMEOUT, came).await;
+            let _ = tokio::time::timeout(SOURCE_DIAL_INTERVAL, came).await;
         }
         None
     }

@@ -16,6 +16,7 @@ use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBund
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
+use pomona_common::protocol::hub_origin::{HubCommit, HubOrigin};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
 use pomona_common::protocol::model_use::ModelUse;
@@ -61,6 +62,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         device_messages(),
         removals_and_gpu_limits(),
         limits_and_quorums(),
+        vec![framed(16, &hub_origin())],
     ]
     .concat()
 }
@@ -501,6 +503,11 @@ fn manifest() -> Manifest {
             chunks: vec![[1; 32], [2; 32]],
         }],
     }
+}
+
+fn hub_origin() -> HubOrigin {
+    let paths = [("model.safetensors".to_owned(), "4bit/model.safetensors".to_owned())].into();
+    HubOrigin { commits: vec![HubCommit { repository: model().name, commit: "c".repeat(40), paths }] }
 }
 
 fn guard_and_tuning_messages() -> Vec<Vec<u8>> {

@@ -149,6 +149,18 @@ impl Downloads {
         })
     }
 
+    /// A file's bytes from `from` or from its start, and which of both; `None` if the server refuses them.
+    pub(super) fn open(&self, url: &str, from: u64) -> Result<Option<(u64, impl Read + use<>)>, PullError> {
+        let response =
+            self.with_retries(url, || self.request(url, &[("range", &range_header(from, None))]))?;
+        let start = match response.status().as_u16() {
+            200 => 0,
+            206 if !is_misplaced(&response, from) => from,
+            _ => return Ok(None),
+        };
+        Ok(Some((start, response.into_body().into_reader())))
+    }
+
     pub(super) fn refusal(&self, url: &str, status: u16) -> PullError {
         match status {
             401 | 403 => PullError::at(url, format!("status {status}: {}", self.refused)),

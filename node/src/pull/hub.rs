@@ -4,9 +4,11 @@ mod selection;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Read;
 use std::path::PathBuf;
 
 use pomona_common::ModelName;
+use pomona_common::protocol::hub_origin::{HubCommit, HubOrigin};
 use pomona_store::{SHARD_INDEX, leftover_shards};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -24,8 +26,20 @@ pub(super) const JSON: &str = "application/json";
 const PAGE_FILES: usize = 1000;
 const MAX_PAGES: usize = 100;
 /// The fields of a summary or a tree that are read.
-const LISTED_FIELDS: [&str; 10] =
-    ["sha", "siblings", "rfilename", "path", "type", "size", "lfs", "sha256", "oid", "blobId"];
+const LISTED_FIELDS: [&str; 12] = [
+    "sha",
+    "private",
+    "gated",
+    "siblings",
+    "rfilename",
+    "path",
+    "type",
+    "size",
+    "lfs",
+    "sha256",
+    "oid",
+    "blobId",
+];
 /// Snapshots of a model in the hub's cache that are searched for a file.
 const MAX_SNAPSHOTS: usize = 16;
 pub(super) const GATED: &str =
@@ -56,12 +70,21 @@ pub(super) struct HubFile {
     pub(super) remote: RemoteFile,
     /// Paths at which the hub's cache may have it.
     pub(super) cached: Vec<PathBuf>,
+    /// `None` unless the hub names a commit, and serves it to everybody.
+    public: Option<PublicFile>,
+}
+
+struct PublicFile {
+    repository: ModelName,
+    commit: String,
+    path: String,
 }
 
 /// The files of a repository at one commit.
 pub(super) struct Listing {
     pub(super) repository: ModelName,
     revision: String,
+    is_public_commit: bool,
     /// The folder that the paths of `entries` begin in, with its final slash.
     root: String,
     /// The client that was given the list.
@@ -104,6 +127,27 @@ impl Snapshot {
         self.files.iter().chain(&self.mtp_head)
     }
 
+    /// Where the hub serves the files without a token. A GGUF file is converted, so no stored byte is the hub's.
+    pub(super) fn hub_origin(&self) -> HubOrigin {
+        let is_usable = !self.is_gguf() && self.files.iter().all(|file| file.public.is_some());
+        let files = self.all_files().filter(|_| is_usable);
+
+        let mut commits: Vec<HubCommit> = Vec::new();
+        for (name, public) in files.filter_map(|file| Some((&file.remote.name, file.public.as_ref()?))) {
+            let PublicFile { repository, commit, path } = public;
+            let entry = (name.clone(), path.clone());
+            match commits.iter_mut().find(|known| known.repository == *repository) {
+                Some(known) => known.paths.extend([entry]),
+                None => commits.push(HubCommit {
+                    repository: repository.clone(),
+                    commit: commit.clone(),
+                    paths: [entry].into(),
+                }),
+            }
+        }
+        HubOrigin { commits }
+    }
+
     pub(super) fn is_gguf(&self) -> bool {
         self.files.iter().any(|file| is_gguf(&file.remote.name))
     }
@@ -140,6 +184,25 @@ impl Hub {
             retries: Retries::LONG,
             range_bytes: super::RANGE_BYTES,
         }
+    }
+
+    /// A hub that gets no token, whatever this machine has. `None` is the public one.
+    pub(crate) fn anonymous(endpoint: Option<&str>) -> Self {
+        Self::from_environment(&|name| endpoint.filter(|_| name == "HF_ENDPOINT").map(str::to_owned))
+    }
+
+    /// Opens a file for reading from an offset, and gives up soon. Returns the offset at which the body begins, which is
+    /// 0 at a server without ranges, or `None` if the hub lacks the file or refuses it.
+    pub(crate) fn open_file(
+        &self,
+        segments: &[String],
+        from: u64,
+        cancel: CancellationToken,
+    ) -> Result<Option<(u64, impl Read + use<>)>, PullError> {
+        let url = self.url(segments.iter().map(String::as_str))?;
+        let mut downloads = Downloads::new(self.token.clone(), GATED, Retries::BRIEF);
+        downloads.cancel = cancel;
+        downloads.open(url.as_str(), from)
     }
 
     /// Pins the source's revision to a commit, and selects the model's files.
@@ -184,6 +247,10 @@ impl Hub {
         let (mut downloads, summary) = self.summary(source)?;
         downloads.range_bytes = self.range_bytes;
         let commit = summary["sha"].as_str().and_then(|sha| checksum::hex(sha, 40));
+        // `gated` is false, or names the way of approval.
+        let is_restricted =
+            summary["private"] == true || summary["gated"] == true || summary["gated"].is_string();
+        let is_public_commit = commit.is_some() && !is_restricted;
         let revision = commit.unwrap_or_else(|| source.revision.clone());
         let siblings = summary["siblings"].as_array().into_iter().flatten();
         let mut entries: Vec<Entry> = siblings.filter_map(entry).collect();
@@ -193,7 +260,7 @@ impl Hub {
         if !is_complete && let Some(tree) = self.tree(&downloads, &repository, &revision)? {
             entries = tree;
         }
-        Ok(Listing { repository, revision, root: String::new(), downloads, entries })
+        Ok(Listing { repository, revision, is_public_commit, root: String::new(), downloads, entries })
     }
 
     pub(super) fn file(&self, listing: &Listing, entry: &Entry) -> Result<HubFile, PullError> {
@@ -203,6 +270,11 @@ impl Hub {
         let url: String = self.url(path.chain(in_repository.split('/')))?.into();
         Ok(HubFile {
             cached: self.cached(repository, &in_repository, entry.checksum.as_ref()),
+            public: listing.is_public_commit.then(|| PublicFile {
+                repository: repository.clone(),
+                commit: listing.revision.clone(),
+                path: in_repository,
+            }),
             remote: RemoteFile {
                 name: stored_name(&entry.path).to_owned(),
                 size: entry.size.or_else(|| listing.downloads.size(&url)),

@@ -14,7 +14,7 @@ use super::download::length;
 use super::hub::{HubFile, Snapshot};
 use super::staging::{Staging, check_disk};
 use super::{Progress, PullError, Puller, io_error, is_safetensors, tower};
-use crate::store::{self, ORIGIN};
+use crate::store::{self, ORIGIN, hub_origin};
 
 /// First read of a weight file, which holds the header of most.
 const HEAD_BYTES: u64 = 1 << 20;
@@ -75,6 +75,7 @@ impl Transfer<'_> {
         let origin = self.origin(&small, &weights);
         if let Some(record) = origin.as_ref().and_then(|origin| self.stored(name, origin)) {
             let _ = fs::remove_dir_all(&staging.path);
+            hub_origin::write(&self.place, &snapshot.hub_origin());
             return Ok(record);
         }
         let is_stored =
@@ -112,6 +113,7 @@ impl Transfer<'_> {
         }
         let provenance = Provenance::of_repository(snapshot.repository.as_str(), name.as_str());
         normalize_encoder(&staging.path, &provenance)?;
+        hub_origin::write(&staging.path, &snapshot.hub_origin());
         let cancel = Some(&snapshot.downloads.cancel);
         let record = self.puller.settle(name, staging, cancel, self.progress)?;
         if let Some(origin) = origin {

@@ -55,7 +55,7 @@ impl StoreRequests {
         vault: Arc<Vault>,
         stop: CancellationToken,
     ) -> Self {
-        let hub = Hub::from_environment(&|name| hub_endpoint.clone().filter(|_| name == "HF_ENDPOINT"));
+        let hub = Hub::anonymous(hub_endpoint.as_deref());
         Self {
             puller: Arc::new(puller),
             hub_endpoint: hub.endpoint,

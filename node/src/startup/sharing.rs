@@ -16,6 +16,7 @@ use crate::cluster::credentials::Credentials;
 use crate::cluster::neighbours::Neighbours;
 use crate::kv::server::KvServer;
 use crate::kv::sockets::{KvQueues, PendingFetch};
+use crate::pull::Hub;
 use crate::store::Store;
 use crate::store::vault::Vault;
 use crate::supervisor::Supervisor;
@@ -71,8 +72,8 @@ impl Sharing {
         let pusher = WeightsPusher::start(id, credentials.clone(), server, tasks, stop.clone());
         tasks.spawn(renew(endpoint, id, credentials.clone(), stop.clone()));
         let storage = (models, vault);
-        let near = neighbours.clone();
-        let fetcher = Fetcher::start(id, storage, near, credentials.clone(), pace, tasks, stop.clone());
+        let sources = (neighbours.clone(), Hub::anonymous(std::env::var("HF_ENDPOINT").ok().as_deref()));
+        let fetcher = Fetcher::start(id, storage, sources, credentials.clone(), pace, tasks, stop.clone());
         Ok(Self { fetcher, pusher, kv_server, kv_fetches: kv.fetches, neighbours, members, port })
     }
 }

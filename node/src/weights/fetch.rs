@@ -1,141 +1,144 @@
-//! Fetches a model from other nodes.
+//! Fetches a model into the store, in a single attempt.
 
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-use pomona_common::protocol::weights::{Manifest, WeightsRequest};
+use pomona_common::protocol::hub_origin::HubOrigin;
+use pomona_common::protocol::weights::{CopySource, Manifest};
 use pomona_common::{ModelRecord, durable};
-use pomona_link::{Endpoint, Identity, LinkError, Purpose, Session, TransferThrottle, any_port_toward};
+use pomona_link::{Identity, Session, TransferThrottle};
 use pomona_store::StoreError;
-use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
-use super::blocking;
+use super::assembly::{Assembly, FetchEvent, Observer};
+use super::error::{FetchError, SourceFault};
+use super::from_hub::HubDownload;
 use super::partial::Partial;
-use super::work::{Piece, Work};
+use super::sources::{Offer, WeightSources};
+use super::{blocking, from_nodes};
+use crate::pull::Hub;
 use crate::store::record::{set_history, write_version};
-use crate::store::{NameCollision, check_name, fetch_folder, folder_of_name};
+use crate::store::{check_name, fetch_folder, folder_of_name, hub_origin};
 
-/// Nodes that are asked at once.
-const MAX_SOURCES: usize = 4;
-/// Chunks in flight per node.
-const CHUNKS_PER_SOURCE: usize = 4;
-/// Longest silence within a chunk. Nodes are slow while their engine works.
-const CHUNK_SILENCE: Duration = Duration::from_secs(60);
-/// Timeout of a manifest: a node reads the whole model for its first one.
-const MANIFEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Poll interval for pieces that failed elsewhere.
-const PIECE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Sources of a model.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WeightSources {
-    /// Nodes, all at once.
-    Nodes(Vec<SocketAddr>),
-    /// Coordinators that relay the model, which is slower. Only the first that works is used: all of them ask the same
-    /// nodes, and share their links with token streams.
-    Coordinators(Vec<SocketAddr>),
+pub struct Fetch<'a> {
+    /// The store's folder.
+    pub models: &'a Path,
+    pub record: &'a ModelRecord,
+    pub identity: &'a Identity,
+    pub pace: &'a TransferThrottle,
+    /// Asked before the sources, if they know the model's commit.
+    pub hub: Option<&'a Arc<Hub>>,
+    /// Ends the waits for the network. Work on the disk runs to its end, so that the caller can then delete the files.
+    pub stop: &'a CancellationToken,
+    pub observer: Observer,
 }
 
-/// Why a model was not fetched.
-#[derive(Debug, thiserror::Error)]
-pub enum FetchError {
-    #[error("no node serves `{0}`: {1}")]
-    NoSource(String, String),
-    /// All sources failed midway. What was fetched is kept, and some of it is new.
-    #[error("the transfer of `{0}` is incomplete: {1}")]
-    Broken(String, String),
-    #[error("cannot write the model; is the disk full?")]
-    Io(#[from] io::Error),
-    #[error("the copy needs {} MB more of disk, and {} MB are free", need.div_ceil(1_000_000), free / 1_000_000)]
-    NoDisk { need: u64, free: u64 },
-    #[error("`{0}` does not match the catalogue's digest, and was removed")]
-    OtherContents(String),
-    #[error("the received files are not a valid model")]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Collision(#[from] NameCollision),
-}
+impl Fetch<'_> {
+    /// Resumes an earlier attempt, if there was one.
+    ///
+    /// # Errors
+    /// No source has the model, all failed midway, the disk is full, the content is not the catalogue's, or the name collides.
+    pub async fn run(&self, sources: &WeightSources) -> Result<(), FetchError> {
+        let name = &self.record.name;
+        check_name(self.models, name)?;
+        let reached = self.unless_stopped(sources.reach(self.identity, name, self.hub.is_some())).await?;
+        let (sessions, Offer { manifest, origin }) =
+            reached.map_err(|fault| FetchError::NoSource(name.to_string(), fault))?;
 
-/// Reason for closing the session with a node that sent wrong data.
-const DAMAGED_CLOSE_REASON: &str = "chunk digest mismatch";
+        let _awake = pomona_clocks::stay_awake();
+        let assembly = self.open(manifest).await?;
+        let missing_before = assembly.missing_bytes();
 
-/// Fetches a model into the store, resuming an earlier attempt. `progress` gets the bytes fetched and the total.
-///
-/// # Errors
-/// No source has the model, all failed midway, the disk is full, the content is not the catalogue's, or the name collides.
-pub async fn fetch(
-    models: &Path,
-    record: &ModelRecord,
-    sources: &WeightSources,
-    identity: &Identity,
-    pace: &TransferThrottle,
-    progress: impl Fn(u64, u64) + Send + Sync + 'static,
-) -> Result<(), FetchError> {
-    check_name(models, &record.name)?;
-    let name = record.name.to_string();
-    let (sessions, manifest) =
-        reach(sources, identity, record).await.map_err(|why| FetchError::NoSource(name.clone(), why))?;
-    let _awake = pomona_clocks::stay_awake();
-    let folder = fetch_folder(models, &record.name);
-    let (at, listed) = (folder.clone(), manifest.clone());
-    let earlier = record.name.next_version_of().map(|_| folder_of_name(models, &record.name));
-    let (partial, missing) = blocking(move || {
-        if let Some(earlier) = earlier {
-            seed(&at, &earlier, &listed)?;
+        if let (Some(hub), Some(origin)) = (self.hub, &origin) {
+            self.unless_stopped(self.take_from_hub(hub, origin, &assembly)).await??;
         }
-        let partial = Partial::open(&at, listed)?;
-        let missing = partial.missing()?;
-        Ok((partial, missing))
-    })
-    .await?;
-    let absent: u64 = missing.iter().map(|piece| partial.len(*piece) as u64).sum();
-    let total = manifest.bytes();
-    // An update overwrites the files of the version before.
-    let need = absent.min(total.saturating_sub(partial.allocated_bytes()?));
-    if let Some(free) = pomona_probe::disk_free(&folder).filter(|free| *free < need) {
-        return Err(FetchError::NoDisk { need, free });
+        if let Some(fault) = self.unless_stopped(self.take_from_nodes(sources, sessions, &assembly)).await?? {
+            let has_advanced = assembly.missing_bytes() < missing_before;
+            let error = if has_advanced { FetchError::Broken } else { FetchError::NoSource };
+            return Err(error(name.to_string(), fault));
+        }
+
+        let (models, record, origin) =
+            (self.models.to_owned(), self.record.clone(), origin.unwrap_or_default());
+        let settled = tokio::task::spawn_blocking(move || {
+            settle(assembly.partial.manifest(), &origin, &models, &record)
+        });
+        settled.await.map_err(io::Error::other)?
     }
 
-    let job = Arc::new(Job {
-        record: record.clone(),
-        partial,
-        work: Mutex::new(Work::new(missing)),
-        pace: pace.clone(),
-        arrived: Mutex::new(total - absent),
-        total,
-        progress: Box::new(progress),
-    });
-    let mut why = String::new();
-    let mut workers = JoinSet::new();
-    for session in sessions {
-        for _ in 0..CHUNKS_PER_SOURCE {
-            workers.spawn(job.clone().take_from(session.clone()));
+    async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, FetchError> {
+        self.stop.run_until_cancelled(work).await.ok_or(FetchError::Stopped)
+    }
+
+    /// Opens the partial model, and checks that the disk has room for the rest.
+    async fn open(&self, manifest: Manifest) -> Result<Arc<Assembly>, FetchError> {
+        let (name, total) = (&self.record.name, manifest.bytes());
+        let folder = fetch_folder(self.models, name);
+        let earlier = name.next_version_of().map(|_| folder_of_name(self.models, name));
+
+        let (at, observer) = (folder.clone(), self.observer.clone());
+        let opened = blocking(move || {
+            if let Some(earlier) = earlier {
+                seed(&at, &earlier, &manifest)?;
+            }
+            Assembly::of(Partial::open(&at, manifest)?, observer)
+        });
+        let assembly = opened.await?;
+
+        // An update overwrites the files of the version before.
+        let need = assembly.missing_bytes().min(total.saturating_sub(assembly.partial.allocated_bytes()?));
+        match pomona_probe::disk_free(&folder) {
+            Some(free) if free < need => Err(FetchError::NoDisk { need, free }),
+            _ => Ok(Arc::new(assembly)),
         }
     }
-    while let Some(ended) = workers.join_next().await {
-        match ended {
-            Ok(Ok(())) => {}
-            // The real cause: the node's other workers fail because its session was closed, and may report first.
-            Ok(Err(TransferError::Damaged)) => why = DAMAGED_CLOSE_REASON.into(),
-            Ok(Err(TransferError::Source(reason))) if why.is_empty() => why = reason,
-            Ok(Err(TransferError::Source(_))) => {}
-            Ok(Err(TransferError::Disk(error))) => return Err(error.into()),
-            Err(error) => why = error.to_string(),
+
+    async fn take_from_hub(
+        &self,
+        hub: &Arc<Hub>,
+        origin: &HubOrigin,
+        assembly: &Arc<Assembly>,
+    ) -> io::Result<()> {
+        assembly.announce(CopySource::Hub);
+        let before = assembly.missing_bytes();
+        let why = HubDownload { hub, origin, assembly, pace: self.pace }.run().await?;
+
+        let (model, left) = (&self.record.name, assembly.missing_bytes());
+        let has_failed = left > assembly.partial.manifest().bytes() / 2;
+        if has_failed || why.is_some() {
+            let why = why.as_deref().unwrap_or("it refuses the files, or has other ones");
+            tracing::warn!(%model, bytes = before - left, left, why, "the hub does not serve the whole model, so the cluster sends the rest");
+        } else {
+            tracing::info!(%model, bytes = before - left, left, "took the model from the hub");
         }
+        (self.observer)(FetchEvent::HubEnded { has_failed });
+        Ok(())
     }
-    if !job.work().is_done() {
-        let none_came = job.fetched_bytes() == total - absent;
-        return Err(if none_came { FetchError::NoSource(name, why) } else { FetchError::Broken(name, why) });
+
+    /// Returns why chunks are still missing.
+    async fn take_from_nodes(
+        &self,
+        sources: &WeightSources,
+        mut sessions: Vec<Session>,
+        assembly: &Arc<Assembly>,
+    ) -> io::Result<Option<SourceFault>> {
+        if assembly.missing_bytes() == 0 {
+            return Ok(None);
+        }
+
+        // A relay closes a session that was idle during the hub's download.
+        if !sessions.iter().any(Session::is_open) {
+            match sources.reach(self.identity, &self.record.name, false).await {
+                Ok((reopened, _)) => sessions = reopened,
+                Err(fault) => return Ok(Some(fault)),
+            }
+        }
+
+        assembly.announce(sources.kind());
+        from_nodes::take(assembly, &self.record.name, sessions, self.pace).await
     }
-    let (models, record) = (models.to_owned(), record.clone());
-    tokio::task::spawn_blocking(move || settle(&job, &models, &folder, &record))
-        .await
-        .map_err(io::Error::other)?
 }
 
 /// Begins an update's copy with the files of the version before, so that only changed chunks cross the network.
@@ -151,13 +154,21 @@ fn seed(folder: &Path, earlier: &Path, manifest: &Manifest) -> io::Result<()> {
 }
 
 /// Verifies the whole model and moves it to its place.
-fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Result<(), FetchError> {
+fn settle(
+    manifest: &Manifest,
+    origin: &HubOrigin,
+    models: &Path,
+    record: &ModelRecord,
+) -> Result<(), FetchError> {
+    let folder = &fetch_folder(models, &record.name);
+
     // Every chunk was checked against the manifest, so it is not computed again.
-    let manifest = Some(job.partial.manifest());
+    let manifest = Some(manifest);
     let name = record.name.next_version_of().unwrap_or_else(|| record.name.clone());
     match write_version(folder, name, manifest, &mut |_| {}) {
         Ok(found) if found.record.digests == record.digests => {
             set_history(folder, found, record.created_s, Vec::new())?;
+            hub_origin::write(folder, origin);
             // The store may have changed during the transfer.
             check_name(models, &record.name)?;
             let place = models.join(record.name.as_folder());
@@ -178,159 +189,4 @@ fn settle(job: &Job, models: &Path, folder: &Path, record: &ModelRecord) -> Resu
 fn is_lasting(error: io::ErrorKind) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, QuotaExceeded, StorageFull, UnexpectedEof};
     matches!(error, StorageFull | QuotaExceeded | NotFound | InvalidData | UnexpectedEof)
-}
-
-/// Opens sessions with the sources and gets the manifest.
-async fn reach(
-    sources: &WeightSources,
-    identity: &Identity,
-    record: &ModelRecord,
-) -> Result<(Vec<Session>, Manifest), String> {
-    match sources {
-        WeightSources::Nodes(nodes) => {
-            let sessions = dial(nodes, Purpose::Weights, identity).await;
-            let manifest = manifest(&sessions, record).await?;
-            Ok((sessions, manifest))
-        }
-        WeightSources::Coordinators(coordinators) => {
-            let mut why = "no coordinator can relay it".to_owned();
-            for coordinator in coordinators {
-                let sessions = dial(&[*coordinator], Purpose::RelayedWeights, identity).await;
-                match manifest(&sessions, record).await {
-                    Ok(manifest) => return Ok((sessions, manifest)),
-                    Err(error) => why = format!("no coordinator can relay it: {error}"),
-                }
-            }
-            Err(why)
-        }
-    }
-}
-
-async fn dial(sources: &[SocketAddr], purpose: Purpose, identity: &Identity) -> Vec<Session> {
-    let mut dials = JoinSet::new();
-    for address in sources.iter().copied() {
-        let identity = identity.clone();
-        dials.spawn(async move {
-            let endpoint = Endpoint::client(any_port_toward(address), identity)?;
-            endpoint.dial(address, purpose).await
-        });
-    }
-    let mut sessions = Vec::new();
-    while let Some(dialled) = dials.join_next().await {
-        match dialled {
-            Ok(Ok(session)) if sessions.len() < MAX_SOURCES => sessions.push(session),
-            Ok(Err(error)) => tracing::info!(%error, "cannot connect to a source of weights"),
-            _ => {}
-        }
-    }
-    sessions
-}
-
-/// The first manifest that a source sends. All are the same but for an MTP head at their end, unless a node lies: then
-/// its chunks fit, and the whole model does not.
-async fn manifest(sessions: &[Session], record: &ModelRecord) -> Result<Manifest, String> {
-    let mut why = "no source is reachable".to_owned();
-    for session in sessions {
-        let asked = async {
-            let (mut send, mut receive) = session.open().await?;
-            send.send(&WeightsRequest::Manifest(record.name.clone())).await?;
-            let manifest: Manifest = receive.expect(MANIFEST_TIMEOUT).await?;
-            send.finish();
-            manifest.check().map_err(LinkError::Closed)?;
-            Ok::<Manifest, LinkError>(manifest)
-        };
-        match asked.await {
-            Ok(manifest) => return Ok(manifest),
-            Err(error) => why = error.to_string(),
-        }
-    }
-    Err(why)
-}
-
-struct Job {
-    record: ModelRecord,
-    partial: Partial,
-    work: Mutex<Work>,
-    pace: TransferThrottle,
-    arrived: Mutex<u64>,
-    total: u64,
-    progress: Box<dyn Fn(u64, u64) + Send + Sync>,
-}
-
-enum TransferError {
-    /// The node sent wrong data.
-    Damaged,
-    /// The node sends no more.
-    Source(String),
-    Disk(io::Error),
-}
-
-impl Job {
-    /// Takes pieces from one node until nothing is missing, or the node fails.
-    async fn take_from(self: Arc<Self>, session: Session) -> Result<(), TransferError> {
-        let mut buffer = Vec::new();
-        loop {
-            let next = self.work().next();
-            let Some(piece) = next else {
-                if self.work().is_waiting() {
-                    // Another worker may fail and give its piece back.
-                    tokio::time::sleep(PIECE_POLL_INTERVAL).await;
-                    continue;
-                }
-                return Ok(());
-            };
-            let kept = match self.piece(&session, piece, &mut buffer).await {
-                Ok(()) => {
-                    let (this, bytes) = (self.clone(), std::mem::take(&mut buffer));
-                    let kept = blocking(move || Ok((this.partial.keep(piece, &bytes)?, bytes))).await;
-                    kept.map_err(TransferError::Disk).map(|(kept, bytes)| {
-                        let len = bytes.len();
-                        buffer = bytes;
-                        kept.then_some(len)
-                    })
-                }
-                Err(error) => Err(TransferError::Source(error.to_string())),
-            };
-            match kept {
-                Ok(Some(len)) => self.count(len),
-                Ok(None) => {
-                    self.work().failed(piece);
-                    session.close(DAMAGED_CLOSE_REASON);
-                    return Err(TransferError::Damaged);
-                }
-                Err(stop) => {
-                    self.work().failed(piece);
-                    return Err(stop);
-                }
-            }
-        }
-    }
-
-    async fn piece(&self, session: &Session, piece: Piece, buffer: &mut Vec<u8>) -> Result<(), LinkError> {
-        let len = self.partial.len(piece);
-        self.pace.admit(len).await;
-        let (mut send, mut receive) = session.open().await?;
-        let request =
-            WeightsRequest::Chunk { model: self.record.name.clone(), file: piece.file, chunk: piece.chunk };
-        send.send(&request).await?;
-        send.finish();
-        buffer.resize(len, 0);
-        receive.fill_while_arriving(buffer, CHUNK_SILENCE).await
-    }
-
-    fn count(&self, len: usize) {
-        self.work().arrived();
-        let mut arrived = self.arrived.lock();
-        *arrived += len as u64;
-        (self.progress)(*arrived, self.total);
-    }
-
-    /// Bytes on disk, including those of earlier attempts.
-    fn fetched_bytes(&self) -> u64 {
-        *self.arrived.lock()
-    }
-
-    fn work(&self) -> MutexGuard<'_, Work> {
-        self.work.lock()
-    }
 }

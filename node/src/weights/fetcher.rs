@@ -1,37 +1,39 @@
 //! Fetches the models that this node is to hold and does not store yet, from nodes that a coordinator names.
 
+mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::ops::Bound;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pomona_common::machine::report::ModelProgress;
 use pomona_common::model_versions::ModelVersion;
-use pomona_common::{ModelDigests, ModelName, ModelRecord, NodeId};
+use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol::weights::CopySource;
+use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_link::{Identity, TransferThrottle};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::history::History;
+use super::assembly::FetchEvent;
+use super::error::{FetchError, SourceFault};
+use super::fetch::Fetch;
+use super::orders::{FetchOrder, Orders};
+use super::sources::WeightSources;
 use crate::cluster::credentials::Credentials;
 use crate::cluster::neighbours::Neighbours;
+use crate::pull::Hub;
 use crate::store::record::recorded;
 use crate::store::vault::{State, Vault};
 use crate::store::{exists_as_spelt, fetch_folder, folder_of_name};
-use crate::weights::{FetchError, WeightSources, fetch};
 
 /// Orders that may wait; coordinators repeat changed ones.
 const ORDER_QUEUE_CAPACITY: usize = 64;
-/// Coordinators that may relay a model; the last one that offered comes first.
-const MAX_RELAYING_COORDINATORS: usize = 5;
-/// First and longest wait before a model is tried again.
-const INITIAL_FETCH_BACKOFF: Duration = Duration::from_secs(2);
-const MAX_FETCH_BACKOFF: Duration = Duration::from_secs(120);
-/// Consecutive partial fetches from the named nodes before other sources are tried.
-const MAX_PARTIAL_FETCHES: u32 = 3;
 /// Poll interval while the store's volume opens.
 const VAULT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time after the start in which the neighbours on the LAN are discovered.
@@ -39,55 +41,53 @@ const LAN_DISCOVERY_TIME: Duration = Duration::from_secs(3);
 /// Interval between log lines about a fetch's progress.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A model to fetch, with its sources.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct FetchOrder {
-    pub(crate) record: ModelRecord,
-    /// Nodes that have it.
-    pub(crate) nodes: Vec<SocketAddr>,
-    /// Coordinators that relay it. An order without any source cancels the fetch.
-    pub(crate) coordinators: Vec<SocketAddr>,
-}
-
 /// A handle on the fetcher; clones share it.
 #[derive(Clone)]
 pub(crate) struct Fetcher {
     orders: mpsc::Sender<FetchOrder>,
-    /// Models whose last fetch failed.
-    failed: watch::Receiver<BTreeSet<ModelName>>,
-    progress: watch::Receiver<Option<ModelProgress>>,
+    status: Arc<Mutex<Status>>,
+}
+
+#[derive(Default)]
+struct Status {
+    /// Models whose fetch has failed. They are tried again.
+    failed: BTreeSet<ModelName>,
+    /// Models that wait for a connection to a source.
+    interrupted: BTreeSet<ModelName>,
+    progress: Option<ModelProgress>,
+    source: Option<CopySource>,
+    is_rented: bool,
+    has_hub_failed: bool,
 }
 
 impl Fetcher {
     pub(crate) fn start(
         id: NodeId,
         (models, vault): (PathBuf, Arc<Vault>),
-        neighbours: Neighbours,
+        (neighbours, hub): (Neighbours, Hub),
         credentials: Arc<Credentials>,
         pace: TransferThrottle,
         tasks: &mut JoinSet<()>,
         stop: CancellationToken,
     ) -> Self {
         let (orders, receiver) = mpsc::channel(ORDER_QUEUE_CAPACITY);
-        let (sender, failed) = watch::channel(BTreeSet::new());
-        let work = FetchWorker {
+        let status = Arc::<Mutex<Status>>::default();
+        let worker = FetchWorker {
             id,
             models,
             vault,
             neighbours,
+            hub: Arc::new(hub),
             began: Instant::now(),
             credentials,
             pace,
-            failed: sender,
-            progress: watch::Sender::new(None),
-            strange: BTreeMap::new(),
-            broken: BTreeMap::new(),
+            status: status.clone(),
         };
-        let progress = work.progress.subscribe();
+
         tasks.spawn(async move {
-            stop.run_until_cancelled(work.run(receiver)).await;
+            stop.run_until_cancelled(worker.run(receiver)).await;
         });
-        Self { orders, failed, progress }
+        Self { orders, status }
     }
 
     /// Queues an order. A full queue drops it, and the coordinator's next change repeats it.
@@ -95,13 +95,24 @@ impl Fetcher {
         let _ = self.orders.try_send(order);
     }
 
-    /// Models whose last fetch failed. They are tried again.
+    /// Has the hub asked first from now on.
+    pub(crate) fn note_rented(&self) {
+        self.status.lock().is_rented = true;
+    }
+
     pub(crate) fn failed(&self) -> BTreeSet<ModelName> {
-        self.failed.borrow().clone()
+        self.status.lock().failed.clone()
     }
 
     pub(crate) fn progress(&self) -> Option<ModelProgress> {
-        self.progress.borrow().clone()
+        self.status.lock().progress.clone()
+    }
+
+    pub(crate) fn add_facts(&self, facts: &mut NodeFacts) {
+        let status = self.status.lock();
+        facts.copy_source = status.source;
+        facts.interrupted_copies.clone_from(&status.interrupted);
+        facts.uses_hub = status.is_rented && !status.has_hub_failed;
     }
 }
 
@@ -110,143 +121,192 @@ struct FetchWorker {
     models: PathBuf,
     vault: Arc<Vault>,
     neighbours: Neighbours,
+    hub: Arc<Hub>,
     began: Instant,
     credentials: Arc<Credentials>,
     pace: TransferThrottle,
-    failed: watch::Sender<BTreeSet<ModelName>>,
-    progress: watch::Sender<Option<ModelProgress>>,
-    /// Models that a neighbour stores with other contents.
-    strange: BTreeMap<ModelName, ModelDigests>,
-    /// Consecutive partial fetches from the named nodes.
-    broken: BTreeMap<ModelName, u32>,
+    status: Arc<Mutex<Status>>,
 }
 
-/// Takes orders round robin, so that a model that keeps failing blocks no other.
-fn next_after<'a, K: Ord, V>(open: &'a BTreeMap<K, V>, last: Option<&K>) -> Option<&'a V> {
-    let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-    let next = open.range::<K, _>((after, Bound::Unbounded)).next();
-    next.or(open.first_key_value()).map(|(_, order)| order)
+/// The worker's orders, and how their earlier attempts went.
+#[derive(Default)]
+struct Backlog {
+    orders: Orders,
+    histories: BTreeMap<ModelName, History>,
 }
 
 impl FetchWorker {
     /// Fetches one model at a time: together they would only share the link.
-    async fn run(mut self, mut orders: mpsc::Receiver<FetchOrder>) {
-        let mut open: BTreeMap<ModelName, FetchOrder> = BTreeMap::new();
-        let mut pause = INITIAL_FETCH_BACKOFF;
-        let mut last = None;
+    async fn run(self, mut incoming: mpsc::Receiver<FetchOrder>) {
+        let mut backlog = Backlog::default();
         loop {
-            while let Ok(order) = orders.try_recv() {
-                self.note(&mut open, order);
+            while let Ok(order) = incoming.try_recv() {
+                self.note(&mut backlog, order);
             }
-            let Some(order) = next_after(&open, last.as_ref()).cloned() else {
-                match orders.recv().await {
-                    Some(order) => self.note(&mut open, order),
-                    None => return,
-                }
-                continue;
+            let pause = match backlog.orders.next() {
+                Some(order) => self.attempt(&order, &mut backlog, &mut incoming).await,
+                None => Duration::MAX,
             };
-            let name = order.record.name.clone();
-            last = Some(name.clone());
-            let fetched = self.fetch_model(&order).await;
-            self.progress.send_replace(None);
-            match fetched {
-                Ok(()) => {
-                    tracing::info!(model = %name, "copied the model from other nodes");
-                    self.broken.remove(&name);
-                    self.failed.send_if_modified(|failed| failed.remove(&name));
-                    open.remove(&name);
-                    pause = INITIAL_FETCH_BACKOFF;
-                }
-                Err(error) => {
-                    tracing::warn!(model = %name, error = &error as &dyn std::error::Error, "failed to copy the model");
-                    self.failed.send_if_modified(|failed| failed.insert(name.clone()));
-                    if matches!(error, FetchError::Broken(..)) {
-                        pause = INITIAL_FETCH_BACKOFF;
+
+            // A new order may name a source that has returned.
+            match tokio::time::timeout(pause, incoming.recv()).await {
+                Ok(Some(order)) => self.note(&mut backlog, order),
+                Ok(None) => return,
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Tries an order once, and follows other orders meanwhile. Returns the pause before the next attempt.
+    async fn attempt(
+        &self,
+        order: &FetchOrder,
+        backlog: &mut Backlog,
+        incoming: &mut mpsc::Receiver<FetchOrder>,
+    ) -> Duration {
+        let (name, stop) = (&order.record.name, CancellationToken::new());
+        let mut history = backlog.histories.remove(name).unwrap_or_default();
+        let mut ending_order = None;
+
+        let fetched = {
+            let mut fetching = pin!(self.fetch_model(order, &mut history, &stop));
+            loop {
+                tokio::select! {
+                    fetched = &mut fetching => break fetched,
+                    Some(new) = incoming.recv(), if ending_order.is_none() => {
+                        if new.ends(&order.record) {
+                            stop.cancel();
+                            ending_order = Some(new);
+                        } else {
+                            self.note(backlog, new);
+                        }
                     }
-                    // Sources may change meanwhile.
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(MAX_FETCH_BACKOFF);
                 }
             }
+        };
+        let last_source = {
+            let mut status = self.status.lock();
+            status.progress = None;
+            status.source.take()
+        };
+
+        let mut pause = Duration::ZERO;
+        match fetched {
+            Ok(()) => {
+                if last_source != Some(CopySource::Hub) {
+                    tracing::info!(model = %name, "copied the model from other nodes");
+                }
+                self.forget(backlog, name);
+            }
+            Err(FetchError::Stopped) => {
+                tracing::info!(model = %name, "stopped a copy that is no longer wanted")
+            }
+            Err(error) => {
+                pause = self.note_failure(name, &error, &mut history);
+                backlog.histories.insert(name.clone(), history);
+            }
+        }
+
+        match ending_order {
+            Some(order) => {
+                self.note(backlog, order);
+                Duration::ZERO
+            }
+            None => pause,
         }
     }
 
-    fn note(&mut self, open: &mut BTreeMap<ModelName, FetchOrder>, order: FetchOrder) {
-        let name = order.record.name.clone();
-        if order.nodes.is_empty() && order.coordinators.is_empty() {
-            open.remove(&name);
-            self.strange.remove(&name);
-            self.broken.remove(&name);
-            self.failed.send_if_modified(|failed| failed.remove(&name));
-            // A partial download would occupy the disk for good.
-            let half = fetch_folder(&self.models, &name);
-            if exists_as_spelt(&half)
-                && let Err(error) = std::fs::remove_dir_all(&half)
-            {
-                tracing::warn!(model = %name, %error, "failed to remove the partial copy");
-            }
-            return;
+    /// Reports a copy as waiting or as failed, and returns the pause before its next attempt.
+    fn note_failure(&self, name: &ModelName, error: &FetchError, history: &mut History) -> Duration {
+        let retry = history.note_failure(error, Instant::now());
+        let (error, mut status) = (error as &dyn std::error::Error, self.status.lock());
+
+        if retry.has_failed {
+            tracing::warn!(model = %name, error, "failed to copy the model");
+            status.interrupted.remove(name);
+            status.failed.insert(name.clone());
+        } else if status.interrupted.insert(name.clone()) {
+            tracing::warn!(model = %name, error, "the copy is interrupted, and waits for its source");
         }
-        // The sources of another version are of no use.
-        open.retain(|other, before| *other != name || before.record.digests == order.record.digests);
-        // An order names either nodes or coordinators, so orders are merged.
-        let open = open.entry(name).or_insert_with(|| order.clone());
-        open.record = order.record;
-        if !order.nodes.is_empty() {
-            open.nodes = order.nodes;
+        retry.pause
+    }
+
+    fn note(&self, backlog: &mut Backlog, order: FetchOrder) {
+        if !order.is_cancellation() {
+            return backlog.orders.add(order);
         }
-        for coordinator in order.coordinators {
-            if !open.coordinators.contains(&coordinator) {
-                open.coordinators.insert(0, coordinator);
-                open.coordinators.truncate(MAX_RELAYING_COORDINATORS);
-            }
+
+        let name = &order.record.name;
+        self.forget(backlog, name);
+
+        // A partial download would occupy the disk for good.
+        let half = fetch_folder(&self.models, name);
+        if exists_as_spelt(&half)
+            && let Err(error) = std::fs::remove_dir_all(&half)
+        {
+            tracing::warn!(model = %name, %error, "failed to remove the partial copy");
         }
     }
 
-    async fn fetch_model(&mut self, order: &FetchOrder) -> Result<(), FetchError> {
+    fn forget(&self, backlog: &mut Backlog, name: &ModelName) {
+        backlog.orders.remove(name);
+        backlog.histories.remove(name);
+
+        let mut status = self.status.lock();
+        status.failed.remove(name);
+        status.interrupted.remove(name);
+    }
+
+    async fn fetch_model(
+        &self,
+        order: &FetchOrder,
+        history: &mut History,
+        stop: &CancellationToken,
+    ) -> Result<(), FetchError> {
         let (name, digests) = (&order.record.name, &order.record.digests);
-        self.writable(name).await?;
+        stop.run_until_cancelled(self.writable(name)).await.ok_or(FetchError::Stopped)??;
         if self.has_arrived(&order.record) {
             return Ok(());
         }
-        let identity = self
-            .credentials
-            .identity(self.id)
-            .map_err(|error| FetchError::NoSource(name.to_string(), error.to_string()))?;
+        let identity = self.credentials.identity(self.id).map_err(|error| {
+            FetchError::NoSource(name.to_string(), SourceFault::refusal(error.to_string()))
+        })?;
+        let fetch = self.fetch(order, &identity, stop);
+
         let named = WeightSources::Nodes(order.nodes.clone());
         // A neighbour with other contents would discard the partial download.
         let mut asks_neighbours = name.next_version_of().is_none();
-        match self.fetch_from(order, named, &identity).await {
+        match fetch.run(&named).await {
             Err(FetchError::NoSource(_, why)) => {
-                tracing::info!(model = %name, why, "none of the assigned source nodes serves the model")
+                tracing::info!(model = %name, %why, "none of the assigned source nodes serves the model")
             }
-            Err(FetchError::Broken(_, why)) if self.is_broken_for_good(name) => {
-                tracing::info!(model = %name, why, "transfers from the assigned source nodes keep failing");
+            Err(FetchError::Broken(_, why)) if history.note_partial_fetch() => {
+                tracing::info!(model = %name, %why, "transfers from the assigned source nodes keep failing");
                 asks_neighbours = false;
             }
             outcome => return outcome,
         }
         // After a start, the neighbours on the LAN are not known yet.
         tokio::time::sleep(LAN_DISCOVERY_TIME.saturating_sub(self.began.elapsed())).await;
-        if asks_neighbours && self.strange.get(name) != Some(digests) {
+        if asks_neighbours && history.strange.as_ref() != Some(digests) {
             let near = WeightSources::Nodes(self.neighbours.addresses());
-            match self.fetch_from(order, near, &identity).await {
+            match fetch.run(&near).await {
                 Err(FetchError::NoSource(_, why)) => {
-                    tracing::info!(model = %name, why, "no node on the LAN serves the model")
+                    tracing::info!(model = %name, %why, "no node on the LAN serves the model")
                 }
                 // It is not known what neighbours store.
                 Err(FetchError::OtherContents(_)) => {
                     tracing::warn!(model = %name, "a node on the LAN has a different model under this name");
-                    self.strange.insert(name.clone(), digests.clone());
+                    history.strange = Some(digests.clone());
                 }
                 outcome => return outcome,
             }
         }
-        if !order.coordinators.is_empty() {
+        if !order.coordinators.is_empty() && history.waits_since.is_none() {
             tracing::warn!(model = %name, "no source node is directly reachable: relaying weights through a coordinator, which is slower");
         }
         let through = WeightSources::Coordinators(order.coordinators.clone());
-        self.fetch_from(order, through, &identity).await
+        fetch.run(&through).await
     }
 
     /// Orders lag behind the store.
@@ -260,60 +320,64 @@ impl FetchWorker {
         })
     }
 
-    /// Counts a partial fetch from the named nodes. Returns whether to try other sources now.
-    fn is_broken_for_good(&mut self, name: &ModelName) -> bool {
-        let times = self.broken.entry(name.clone()).or_default();
-        *times += 1;
-        *times > MAX_PARTIAL_FETCHES
-    }
-
     /// Waits until models may be written, so that none is stored outside the encrypted volume.
     async fn writable(&self, name: &ModelName) -> Result<(), FetchError> {
         loop {
             match self.vault.state() {
                 State::Closed | State::Open => return Ok(()),
                 State::Opening => tokio::time::sleep(VAULT_POLL_INTERVAL).await,
-                State::Failed(why) => return Err(FetchError::NoSource(name.to_string(), why)),
+                State::Failed(why) => {
+                    return Err(FetchError::NoSource(name.to_string(), SourceFault::refusal(why)));
+                }
                 State::Ended => {
-                    let why = "this node is shutting down".to_owned();
+                    let why = SourceFault::interruption("this node is shutting down");
                     return Err(FetchError::NoSource(name.to_string(), why));
                 }
             }
         }
     }
 
-    async fn fetch_from(
-        &self,
-        order: &FetchOrder,
-        sources: WeightSources,
-        identity: &Identity,
-    ) -> Result<(), FetchError> {
-        let name = &order.record.name;
+    fn fetch<'a>(
+        &'a self,
+        order: &'a FetchOrder,
+        identity: &'a Identity,
+        stop: &'a CancellationToken,
+    ) -> Fetch<'a> {
+        let name = order.record.name.clone();
         let model = name.next_version_of().unwrap_or_else(|| name.clone());
-        let shown = self.progress.clone();
-        let last_logged = Mutex::new(Instant::now());
-        let progress = move |done: u64, total: u64| {
-            shown.send_replace(Some(ModelProgress { model: model.clone(), is_copy: true, done, total }));
-            let mut last_logged = last_logged.lock();
-            if last_logged.elapsed() > PROGRESS_LOG_INTERVAL {
-                *last_logged = Instant::now();
-                tracing::info!(%model, done, total, "model copy progress");
+        let (status, last_logged) = (self.status.clone(), Mutex::new(Instant::now()));
+
+        let observer = move |event: FetchEvent| match event {
+            FetchEvent::Source { source, done, total } => {
+                let mut status = status.lock();
+                status.source = Some(source);
+                status.interrupted.remove(&name);
+                // A copy that keeps failing must not look as if it ran, or no command would give it up.
+                if !status.failed.contains(&name) {
+                    status.progress =
+                        Some(ModelProgress { model: model.clone(), is_copy: true, done, total });
+                }
+            }
+            FetchEvent::HubEnded { has_failed } => status.lock().has_hub_failed = has_failed,
+            FetchEvent::Progress { done, total } => {
+                status.lock().progress =
+                    Some(ModelProgress { model: model.clone(), is_copy: true, done, total });
+                let mut last_logged = last_logged.lock();
+                if last_logged.elapsed() > PROGRESS_LOG_INTERVAL {
+                    *last_logged = Instant::now();
+                    tracing::info!(%model, done, total, "model copy progress");
+                }
             }
         };
-        fetch(&self.models, &order.record, &sources, identity, &self.pace, progress).await
-    }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_order_that_stays_open_lets_the_others_run() {
-        let open = BTreeMap::from([(1, 1), (3, 3), (5, 5)]);
-        let first = next_after(&open, None);
-        let tried = std::iter::successors(first, |last| next_after(&open, Some(*last)));
-        assert_eq!(tried.take(4).copied().collect::<Vec<_>>(), [1, 3, 5, 1]);
-        assert_eq!(next_after(&open, Some(&2)), Some(&3), "the last one is done");
+        Fetch {
+            models: &self.models,
+            record: &order.record,
+            identity,
+            pace: &self.pace,
+            hub: self.status.lock().is_rented.then_some(&self.hub),
+            stop,
+            observer: Arc::new(observer),
+        }
     }
 }

@@ -8,16 +8,14 @@ use std::time::Duration;
 
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
 use pomona_common::{ModelName, NodeId};
-use pomona_link::{
-    Accepted, Endpoint, FrameReceiver, FrameSender, LinkError, Role, Session, TransferThrottle,
-};
+use pomona_link::{Accepted, Endpoint, FrameReceiver, FrameSender, LinkError, Session, TransferThrottle};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::blocking;
 use crate::kv::server::KvServer;
-use crate::store::Store;
+use crate::store::{Store, hub_origin};
 
 /// Nodes that are served at once.
 const MAX_SESSIONS: usize = 16;
@@ -108,7 +106,7 @@ impl WeightsServer {
 
     async fn answer(&self, session: &Session) {
         let responder = Arc::new(Responder {
-            peer: session.peer().role,
+            session: session.clone(),
             store: self.store.clone(),
             pace: self.pace.clone(),
             slots: Semaphore::new(MAX_STREAMS_PER_SESSION),
@@ -140,7 +138,7 @@ impl WeightsServer {
 
 /// Answers the streams of one session.
 struct Responder {
-    peer: Role,
+    session: Session,
     store: Store,
     pace: TransferThrottle,
     /// For weights only, so that KV does not wait behind throttled chunks.
@@ -162,8 +160,17 @@ impl Responder {
             }
             WeightsRequest::Manifest(model) => {
                 let _slot = self.slots.acquire().await;
-                let manifest = blocking(move || store.manifest(&model).map_err(io::Error::other)).await;
-                send.send(&*manifest.map_err(nothing)?).await?;
+                let read = blocking(move || {
+                    let manifest = store.manifest(&model).map_err(io::Error::other)?;
+                    Ok((manifest, hub_origin::read(&store.path(&model))))
+                });
+                let (manifest, origin) = read.await.map_err(nothing)?;
+
+                send.send(&*manifest).await?;
+                if let Some(origin) = origin {
+                    // An older node has left after the manifest.
+                    let _ = send.send(&origin).await;
+                }
                 send.finish();
             }
             WeightsRequest::Chunk { model, file, chunk } => {
@@ -171,12 +178,13 @@ impl Responder {
                 let _slot = self.slots.acquire().await;
                 let bytes = blocking(move || read(&store, &model, file, chunk)).await.map_err(nothing)?;
                 self.pace.admit(bytes.len()).await;
+                self.session.limit_queue();
                 send.send_owned(bytes).await?;
                 send.finish();
             }
             WeightsRequest::Kv(ticket) => {
                 if let Some(kv) = &self.kv {
-                    kv.serve(ticket, self.peer, (receive, send)).await;
+                    kv.serve(ticket, self.session.peer().role, (receive, send)).await;
                 }
             }
         }

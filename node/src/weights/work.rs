@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// A chunk of a file of the manifest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Piece {
     pub(crate) file: u16,
     pub(crate) chunk: u32,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use pomona_common::{ClusterId, ModelName, ModelRecord, NodeId};
 use pomona_link::{Authority, Endpoint, Identity, Role, TransferThrottle};
 use pomona_node::store::{Store, partial_folder, write_record};
-use pomona_node::weights::WeightsServer;
+use pomona_node::weights::{Fetch, FetchError, FetchEvent, WeightSources, WeightsServer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -133,4 +133,23 @@ pub(crate) fn big_model(site: &Site, bytes: usize) -> ModelRecord {
     let record = write_record(&folder, name, &mut |_| ()).unwrap();
     fs::rename(&folder, site.model()).unwrap();
     record
+}
+
+/// Fetches once, without a hub. `progress` gets the bytes that have arrived, and the total.
+pub(crate) async fn fetch(
+    models: &Path,
+    record: &ModelRecord,
+    sources: &WeightSources,
+    identity: &Identity,
+    pace: &TransferThrottle,
+    progress: impl Fn(u64, u64) + Send + Sync + 'static,
+) -> Result<(), FetchError> {
+    let observer = Arc::new(move |event| {
+        if let FetchEvent::Progress { done, total } = event {
+            progress(done, total);
+        }
+    });
+    Fetch { models, record, identity, pace, hub: None, stop: &CancellationToken::new(), observer }
+        .run(sources)
+        .await
 }

@@ -187,6 +187,7 @@ impl Coordinator {
                 joules_per_token: self.telemetry.joules_per_token(*id, awake / 1000),
                 // Simulated nodes have one version of each model, and copy no weights.
                 versions: &BTreeMap::new(),
+                is_far: false,
                 removed: &BTreeSet::new(),
                 progress: &[],
                 disk_free: None,

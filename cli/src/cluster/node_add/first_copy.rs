@@ -12,10 +12,11 @@ use pomona_common::{ModelName, ModelTask};
 use pomona_decide::Replicas;
 
 use crate::client::admin;
-use crate::client::pulls::{self, follow_pull};
+use crate::client::pulls::follow_pull;
 use crate::host::interrupt::{self, Interrupted};
 use crate::models::fleet;
 use crate::terminal::progress::Progress;
+use crate::terminal::pull_bars::PullBars;
 use crate::terminal::{format, tables};
 
 /// Models to try, since each one that does not fit costs a wait.
@@ -97,7 +98,8 @@ fn start(config: &Config, model: &PlannedModel, node: &NodeStatus) -> anyhow::Re
 
 /// The inner error is the reason why the model does not answer.
 fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Result<(), String>> {
-    let bar = Progress::default().bytes();
+    let progress = Progress::default();
+    let mut bars = PullBars::new(&progress);
     let began = Instant::now();
     let last = follow_pull(
         || {
@@ -105,14 +107,13 @@ fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Result<(), String>> {
             admin::call(config, &api::PULL_PROGRESS, [], pull)
         },
         |nodes| {
-            if let Some((done, total)) = nodes.first().and_then(|node| pulls::bytes(&node.stage)) {
-                bar.set_length(total.max(done));
-                bar.set_position(done);
-            }
+            bars.show(nodes);
             ensure!(began.elapsed() < WAIT_TIMEOUT, "the copy of {} continues", pull.model);
             Ok(())
         },
     )?;
+    bars.clear();
+
     match last.into_iter().next().map(|node| node.stage) {
         None => bail!("the node has left the cluster"),
         Some(Stage::Ready) => Ok(Ok(())),

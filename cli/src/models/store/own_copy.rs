@@ -7,12 +7,13 @@ use pomona_admin::operators::WHOAMI;
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
-use super::remote::{follow, report};
+use super::remote::{announce_copy, follow, report};
 use crate::arguments::PullArguments;
 use crate::client::admin;
 use crate::client::nodes::find_node;
 use crate::host::machine::Machine;
 use crate::terminal::progress::Progress;
+use crate::terminal::pull_bars::describe;
 use crate::terminal::tables;
 
 /// Whether `--node` names only this machine, and it has no operator grant.
@@ -76,9 +77,7 @@ pub(super) fn pull(
 /// Copies a model with progress, and returns its last stage here.
 fn copy(config: &Config, model: &ModelName, progress: &Progress) -> anyhow::Result<Vec<NodeProgress>> {
     if matches!(request(config, model, false)?.stage, Stage::Copying { .. }) {
-        progress.inform(&format!(
-            "The cluster has {model}, so it is copied, not downloaded. It continues after Ctrl-C."
-        ));
+        progress.inform(&announce_copy(model, pomona_node::is_rented(&config.state_folder())));
     }
     follow(progress, || {
         let own = request(config, model, false);
@@ -92,7 +91,7 @@ pub(crate) fn copy_here(config: &Config, model: &ModelName, progress: &Progress)
         progress.inform(&match node.stage {
             Stage::Ready => format!("{model} answers on this machine."),
             Stage::Stored { reason } => format!("{model} is stored here, not loaded: {reason}"),
-            stage => anyhow::bail!("{model} did not arrive: {}", super::remote::describe(&stage)),
+            stage => anyhow::bail!("{model} did not arrive: {}", describe(&stage)),
         });
     }
     Ok(())

@@ -13,7 +13,7 @@ use pomona_common::{ModelName, ModelRecord};
 use pomona_node::pull::{Hit, Progress, PullError};
 use serde_json::json;
 
-use super::remote::{describe, wait_for_catalogue};
+use super::remote::wait_for_catalogue;
 use super::{hub, puller};
 use crate::client::admin;
 use crate::client::pulls::follow_pull;
@@ -21,6 +21,7 @@ use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
 use crate::models::{fleet, hub_search};
+use crate::terminal::pull_bars::describe;
 use crate::terminal::tables;
 
 /// The other node that a cancellation has to stop.

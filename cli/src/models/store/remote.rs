@@ -1,10 +1,6 @@
 //! `model pull --node` and `--pool`: starts a pull in the cluster, and shows its progress.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
-
 use anyhow::{bail, ensure};
-use indicatif::ProgressBar;
 use pomona_admin::ErrorCode;
 use pomona_admin::models::{self as api, NodeProblem, NodeProgress, Pull, PullRequest, Stage};
 use pomona_cluster_config::Config;
@@ -15,13 +11,11 @@ use serde_json::{Value, json};
 use super::{CATALOGUE_TIMEOUT, Source, hub};
 use crate::arguments::PullArguments;
 use crate::client::admin;
-use crate::client::pulls::{self, follow_pull};
+use crate::client::pulls::follow_pull;
 use crate::host::wait::try_wait_until;
 use crate::terminal::progress::Progress;
-use crate::terminal::{format, tables};
-
-/// Interval between lines of progress where there is no terminal for bars.
-const LINE_INTERVAL: Duration = Duration::from_secs(10);
+use crate::terminal::pull_bars::{PullBars, describe};
+use crate::terminal::tables;
 
 pub(super) fn pull(
     config: &Config,
@@ -62,14 +56,13 @@ pub(super) fn pull(
         None if is_import => {
             format!("{model} is copied from this machine, which must stay awake. It continues after Ctrl-C.")
         }
-        None => {
-            format!("The cluster has {model}, so it is copied, not downloaded. It continues after Ctrl-C.")
-        }
+        None => announce_copy(model, is_for_rented(config, &pull)),
     });
     let nodes = follow(progress, || {
         admin::call(config, &api::PULL_PROGRESS, [], &pull)
             .map_err(|error| error.context("cannot read the progress; repeat the command to resume the pull"))
     })?;
+    ensure!(!nodes.is_empty(), "{model} did not arrive: the node has left the cluster");
     let has_failed_download = nodes.iter().any(|node| matches!(node.stage, Stage::Failed { .. }));
     if has_failed_download && request.token.is_some() {
         tables::inform(
@@ -77,6 +70,20 @@ pub(super) fn pull(
         );
     }
     report(model, None, &pull.skipped, &nodes, json)
+}
+
+fn is_for_rented(config: &Config, pull: &Pull) -> bool {
+    let nodes = admin::status(config).unwrap_or_default().nodes;
+    nodes.iter().any(|node| node.role == MachineRole::Rented && pull.nodes.contains(&node.id))
+}
+
+pub(super) fn announce_copy(model: &ModelName, is_for_rented: bool) -> String {
+    let way = if is_for_rented {
+        ". A rented Mac takes it from the hub if it can, and otherwise copies it"
+    } else {
+        ", so it is copied, not downloaded"
+    };
+    format!("The cluster has {model}{way}. It continues after Ctrl-C.")
 }
 
 /// Prints the outcome on each node, and fails if one lacks the model. The JSON also has the fields of `record`.
@@ -144,53 +151,11 @@ pub(super) fn follow(
     progress: &Progress,
     poll: impl Fn() -> anyhow::Result<Vec<NodeProgress>>,
 ) -> anyhow::Result<Vec<NodeProgress>> {
-    let mut bars = Bars { progress, by_node: BTreeMap::new(), last_line: None };
+    let mut bars = PullBars::new(progress);
     let nodes = follow_pull(poll, |nodes| {
         bars.show(nodes);
         Ok(())
     })?;
-    bars.by_node.values().for_each(ProgressBar::finish_and_clear);
+    bars.clear();
     Ok(nodes)
-}
-
-/// A bar for each node; without a terminal, a line for each now and then.
-struct Bars<'a> {
-    progress: &'a Progress,
-    by_node: BTreeMap<String, ProgressBar>,
-    last_line: Option<Instant>,
-}
-
-impl Bars<'_> {
-    fn show(&mut self, nodes: &[NodeProgress]) {
-        let is_line_due = self.last_line.is_none_or(|at| at.elapsed() >= LINE_INTERVAL);
-        for NodeProgress { node, stage } in nodes {
-            let bar = self.by_node.entry(node.clone()).or_insert_with(|| self.progress.bytes());
-            let line = match stage {
-                // The next plan usually ends this state.
-                Stage::Blocked { reason } => format!("{node}: waiting ({reason})"),
-                _ => format!("{node}: {}", describe(stage)),
-            };
-            let (done, total) = pulls::bytes(stage).unwrap_or_default();
-            if bar.is_hidden() && is_line_due {
-                let amount = (total > 0)
-                    .then(|| format!(", {} of {}", format::gib(done as f64), format::gib(total as f64)));
-                tables::inform(&format!("{line}{}", amount.unwrap_or_default()));
-                self.last_line = Some(Instant::now());
-            }
-            bar.set_message(line);
-            bar.set_length(total.max(done));
-            bar.set_position(done);
-        }
-    }
-}
-
-pub(super) fn describe(stage: &Stage) -> String {
-    match stage {
-        Stage::Downloading { file, .. } => format!("downloading {file}").trim_end().to_owned(),
-        Stage::Copying { .. } => "copying".to_owned(),
-        Stage::Loading { .. } => "loading".to_owned(),
-        Stage::Ready => "ready".to_owned(),
-        Stage::Stored { reason } => format!("stored, not loaded: {reason}"),
-        Stage::Blocked { reason } | Stage::Failed { reason } => reason.clone(),
-    }
 }

@@ -10,7 +10,7 @@ use pomona_link::coordinator_credentials::RemovalState;
 use pomona_node::pull::{Served, withdraw_next_version};
 use pomona_node::store::{is_being_promoted, next_folder, recorded, scan};
 
-use super::remote::{describe, follow};
+use super::remote::follow;
 use super::{CATALOGUE_TIMEOUT, folder};
 use crate::client::admin;
 use crate::host::machine::Machine;
@@ -18,6 +18,7 @@ use crate::host::part::Part;
 use crate::host::store_node;
 use crate::host::wait::{try_wait_until, wait_until};
 use crate::terminal::progress::Progress;
+use crate::terminal::pull_bars::describe;
 
 /// The cluster's models, as last known if it is out of reach, and those that a node without a cluster serves.
 pub(super) fn served(config: &Config) -> Served {

@@ -332,7 +332,8 @@ impl<'a> Site<'a> {
     /// Whether the node is fetching the weights of an assigned model.
     pub(crate) fn is_copying(&self) -> bool {
         let mut held = self.held();
-        self.fetching > 0 && held.any(|model| self.awaits(model) && self.serves(&model.name))
+        let is_running = |name| self.serves(name) && !self.node.interrupted_copies.contains(name);
+        self.fetching > 0 && held.any(|model| self.awaits(model) && is_running(&model.name))
     }
 
     /// Checks that the node could take a recently requested model, copying the weights if needed. Other recently

@@ -52,6 +52,12 @@ pub struct NodeInventory {
     pub lacks_turns: bool,
     /// Whether other nodes can fetch weights from this one.
     pub serves: bool,
+    /// Whether the node is beyond the coordinator's LAN.
+    pub is_far: bool,
+    /// See [`NodeFacts::hub_models`].
+    pub hub_models: BTreeSet<ModelName>,
+    /// See [`NodeFacts::uses_hub`].
+    pub uses_hub: bool,
     pub audience: Audience,
     /// Free bytes on the disk that holds the node's models.
     pub disk_free: Option<u64>,
@@ -59,6 +65,8 @@ pub struct NodeInventory {
     pub copy_on_demand: bool,
     /// The model whose weights the node is fetching.
     pub copying: Option<ModelName>,
+    /// See [`NodeFacts::interrupted_copies`].
+    pub interrupted_copies: BTreeSet<ModelName>,
     /// Models that were deleted from the node's disk since it connected.
     pub removed: BTreeSet<ModelName>,
     /// Models that are loaded and can serve requests.
@@ -94,6 +102,7 @@ pub struct NodeInventory {
 #[derive(Debug, Clone, Copy)]
 pub struct NodeSessionView<'a> {
     pub protocol: u16,
+    pub is_far: bool,
     pub report: &'a NodeReport,
     pub report_age: ReportAge,
     pub facts: &'a NodeFacts,
@@ -118,6 +127,11 @@ impl NodeInventory {
             || (self.lacks_ngram_tables && model.digests.table_bytes().is_some())
     }
 
+    /// Whether the node is copying a model, or waits for a source to go on with that.
+    pub fn has_begun_copy(&self, model: &ModelName) -> bool {
+        self.copying.as_ref() == Some(model) || self.interrupted_copies.contains(model)
+    }
+
     /// Builds the planner's input for one node. Coordinators and the simulator share this code.
     pub fn of(session: NodeSessionView<'_>) -> Self {
         let NodeSessionView { protocol, report, facts, .. } = session;
@@ -136,10 +150,14 @@ impl NodeInventory {
             stored: session.stored.to_vec(),
             versions: session.versions.clone(),
             serves: true,
+            is_far: session.is_far,
+            hub_models: facts.hub_models.clone(),
+            uses_hub: facts.uses_hub,
             audience: session.audience,
             disk_free: session.disk_free,
             copy_on_demand: session.copy_on_demand,
             copying: copy.map(|progress| progress.model.clone()),
+            interrupted_copies: facts.interrupted_copies.clone(),
             removed: session.removed.clone(),
             memory_total: machine.memory_total.value().map(|bytes| bytes.get()),
             memory_available: machine.memory_available.value().map(|bytes| bytes.get()),

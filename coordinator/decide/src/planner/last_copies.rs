@@ -231,7 +231,7 @@ struct Suitability {
 impl Suitability {
     fn of(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy, queued: u64) -> Self {
         let role = site.record.role;
-        let has_begun = site.holds.contains(&model.name) || site.node.copying.as_ref() == Some(&model.name);
+        let has_begun = site.holds.contains(&model.name) || site.node.has_begun_copy(&model.name);
         let could_run = site.could_ever_run(model) && policy.is_in_pool(role);
         Self {
             has_not_failed: !site.node.failed.contains(&model.name),

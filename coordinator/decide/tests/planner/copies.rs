@@ -530,3 +530,39 @@ fn a_declining_node_counts_as_no_replica() {
     world.settle_with_copies();
     assert_eq!(world.holders(0).len(), 1);
 }
+
+/// A rented Mac is copying the only model from a laptop, which then goes away. The demand has lapsed meanwhile.
+fn copy_from_an_absent_laptop() -> World {
+    let mut world = cluster(&[4], &[(Laptop, 64, 500, &[0]), (Rented, 64, 500, &[])]);
+    world.used(0, 0);
+    world.settle();
+    assert_eq!(world.planned_copies(), [(node(1), name(0))].into());
+
+    world.now_s += 2 * DEMAND_WINDOW_S;
+    world.node(1).interrupted_copies.insert(name(0));
+    world.inventory.remove(&node(0));
+    world
+}
+
+#[test]
+fn a_begun_copy_stays_planned_while_its_source_is_away() {
+    let mut world = copy_from_an_absent_laptop();
+    world.settle();
+    assert!(world.holders(0).contains(&1));
+}
+
+#[test]
+fn a_copy_without_a_source_is_dropped_if_it_has_failed_not_begun_or_nobody_can_return() {
+    let changes: [fn(&mut World); 4] = [
+        |world| world.node(1).failed = [name(0)].into(),
+        |world| world.node(1).interrupted_copies.clear(),
+        |world| world.make_private(0),
+        |world| world.join(0, (Laptop, 64, 500, &[])),
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let mut world = copy_from_an_absent_laptop();
+        change(&mut world);
+        world.settle();
+        assert!(!world.holders(0).contains(&1), "case {case}");
+    }
+}

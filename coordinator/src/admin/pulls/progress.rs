@@ -3,14 +3,17 @@
 use pomona_admin::models::{NodeProgress, Pull, Stage};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
+use pomona_common::protocol::weights::CopySource;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::planner::Rejected;
-use pomona_decide::{Verdict, explain};
+use pomona_decide::{ClusterState, Verdict, explain};
 
 use crate::admin::Admin;
 use crate::admin::models::call_store;
 use crate::nodes::connected::Connected;
+use crate::nodes::fetch_orders;
 use crate::nodes::inventory::inventory;
+use crate::nodes::snapshot::Snapshot;
 
 /// Whether a connected node stores the catalogue's version of a model.
 pub(super) fn is_offered(admin: &Admin, model: &ModelName) -> bool {
@@ -26,6 +29,10 @@ pub(in crate::admin) async fn progress(admin: &Admin, pull: &Pull) -> Vec<NodePr
     if let Some(id) = pull.downloader.filter(|_| !is_offered(admin, &pull.model)) {
         let stage = match admin.backend.sessions.get(id) {
             Some(node) => download_stage(&node, &pull.model, state.catalogue.get(&pull.model)).await,
+            // The node keeps downloading.
+            None if !state.availability(id, wall_s()).is_draining() && state.nodes.contains_key(&id) => {
+                Stage::waiting("it is not connected")
+            }
             None => blocked(Rejected::Away),
         };
         return vec![on(id, stage)];
@@ -36,6 +43,10 @@ pub(in crate::admin) async fn progress(admin: &Admin, pull: &Pull) -> Vec<NodePr
     policy.pins.extend(&pull.nodes);
     let explanation = explain(&pinned, &inventory(&admin.backend.sessions), &pull.model, wall_s());
     let stage = |id: NodeId| {
+        if let Some(waiting) = waiting_stage(admin, &state, id, &pull.model) {
+            return waiting;
+        }
+
         let mut verdicts = explanation.iter().flat_map(|explanation| &explanation.nodes);
         let verdict = verdicts.find(|(node, _)| *node == id).map(|(_, verdict)| verdict);
         match (state.catalogue.get(&pull.model), admin.backend.sessions.get(id).zip(verdict)) {
@@ -46,6 +57,38 @@ pub(in crate::admin) async fn progress(admin: &Admin, pull: &Pull) -> Vec<NodePr
     };
     let known = state.nodes.keys().filter(|id| pull.nodes.contains(id));
     known.map(|id| on(*id, stage(*id))).collect()
+}
+
+/// The stage of a copy that goes on by itself once its node or its source is back.
+/// The reason names other machines, so it is not for a rented one.
+pub(in crate::admin) fn waiting_stage(
+    admin: &Admin,
+    state: &ClusterState,
+    node: NodeId,
+    model: &ModelName,
+) -> Option<Stage> {
+    let reason = fetch_orders::absence(state, &admin.backend.sessions, node, model)?;
+    let snapshot = admin.backend.sessions.get(node).map(|node| node.snapshot()).unwrap_or_default();
+    // The hub sends without any holder.
+    let is_moving =
+        snapshot.facts.copy_source == Some(CopySource::Hub) && snapshot.progress_of(model).is_some();
+    Some(if is_moving { copying_stage(&snapshot, model) } else { Stage::waiting(reason) })
+}
+
+/// The stage of an ordered copy, by its node's report. `ordered` may name a next version.
+pub(in crate::admin) fn copying_stage(snapshot: &Snapshot, ordered: &ModelName) -> Stage {
+    if snapshot.facts.interrupted_copies.contains(ordered) {
+        return Stage::waiting("the connection to its source is interrupted");
+    }
+
+    let model = ordered.next_version_of().unwrap_or_else(|| ordered.clone());
+    let running = snapshot.progress.iter().find(|progress| progress.is_copy && progress.model == model);
+    running.map_or(Stage::copy_of(0), |running| Stage::Copying {
+        done: running.done,
+        total: running.total,
+        source: snapshot.facts.copy_source,
+        waiting: None,
+    })
 }
 
 fn blocked(reason: impl ToString) -> Stage {
@@ -80,7 +123,11 @@ fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict) -> Stag
         Verdict::Holds { loaded: Some(true), .. } => return Stage::Ready,
         Verdict::Holds { .. } if running.is_some() || !has_failed => {
             let (done, total) = running.map_or((0, 0), |running| (running.done, running.total));
-            return if is_stored { Stage::Loading { done, total } } else { Stage::Copying { done, total } };
+            return if is_stored {
+                Stage::Loading { done, total }
+            } else {
+                copying_stage(&snapshot, &record.name)
+            };
         }
         Verdict::Holds { .. } if is_stored => {
             "the engine failed to load it: see `pomona logs` there".to_owned()

@@ -17,6 +17,8 @@ use crate::state::ClusterState;
 /// Assumed speed of copying weights from a busy node, in bytes per second. During a job, every node that has the model
 /// is busy.
 const COPY_BYTES_PER_S: u64 = 40 << 20;
+/// Assumed speed of a copy that crosses an office's uplink, in bytes per second: 20 Mbit/s.
+const FAR_COPY_BYTES_PER_S: u64 = 2_500_000;
 /// Assumed speed of loading weights from an SSD, in bytes per second. `LOAD_OVERHEAD_S` is added for the time that
 /// planning and status reports take.
 const LOAD_BYTES_PER_S: u64 = 1 << 30;
@@ -103,8 +105,24 @@ impl<'a> Planning<'a> {
             unsent.saturating_mul(backlog.elapsed_s) / (backlog.finished_lines + in_flight).max(1);
         let with_planned_s = at_present_s.saturating_mul(working.len() as u64) / replicas.len() as u64;
 
-        let copy_s = if site.stored(model).is_some() { 0 } else { model.disk_bytes() / COPY_BYTES_PER_S };
-        let ready_s = copy_s + model.weight_bytes / LOAD_BYTES_PER_S + LOAD_OVERHEAD_S;
+        let ready_s = self.copy_s(model, site) + model.weight_bytes / LOAD_BYTES_PER_S + LOAD_OVERHEAD_S;
         if with_planned_s > ready_s { Ok(()) } else { Err(JobObstacle::EndsSoon) }
+    }
+
+    /// Estimated seconds until a node has a model's weights.
+    fn copy_s(&self, model: &ModelRecord, site: &Site<'a>) -> u64 {
+        if site.stored(model).is_some() {
+            return 0;
+        }
+
+        let gives = |other: &&Site<'a>| other.stores_same(model) && other.node.audience.is_team();
+        let holders = || self.sites.values().filter(gives).map(|holder| holder.node);
+        let comes_from_hub =
+            site.node.uses_hub && holders().any(|holder| holder.hub_models.contains(&model.name));
+        let stays_on_lan = !site.node.is_far && holders().any(|holder| !holder.is_far);
+
+        let bytes_per_s =
+            if comes_from_hub || stays_on_lan { COPY_BYTES_PER_S } else { FAR_COPY_BYTES_PER_S };
+        model.disk_bytes() / bytes_per_s
     }
 }

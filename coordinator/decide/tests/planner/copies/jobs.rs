@@ -226,6 +226,47 @@ fn a_long_job_gets_every_rack_and_rented_mac_with_room_that_may_take_it() {
     check(roomy_team, cases);
 }
 
+/// The 18 GiB take 8 minutes on a LAN or from the hub, and over two hours at 20 Mbit/s.
+#[test]
+fn a_job_of_an_hour_gets_a_far_mac_only_if_the_hub_has_its_model() {
+    const TOO_SHORT: &str = "would end before";
+    const ALL: &str = "every rack and rented Mac";
+    fn far_team() -> World {
+        let mut world = roomy_team();
+        (2..4).for_each(|i| (world.node(i).is_far, world.node(i).uses_hub) = (true, true));
+        world
+    }
+    fn with_hub(world: &mut World) {
+        world.node(0).hub_models.insert(name(JOB));
+        world.start_job(1600);
+    }
+
+    let cases: &[Case] = &[
+        ("from the office", |world| world.start_job(1600), &[0, 1], TOO_SHORT),
+        ("from the hub", with_hub, &[0, 1, 2, 3], ALL),
+        (
+            "the hub has failed one",
+            |world| {
+                with_hub(world);
+                world.node(3).uses_hub = false;
+            },
+            &[0, 1, 2],
+            TOO_SHORT,
+        ),
+        (
+            "from a far holder",
+            |world| {
+                world.start_job(800);
+                world.node(0).is_far = true;
+            },
+            &[0],
+            TOO_SHORT,
+        ),
+        ("a job of a day", |world| world.start_job(20_000), &[0, 1, 2, 3], ALL),
+    ];
+    check(far_team, cases);
+}
+
 #[test]
 fn a_long_job_replaces_only_unused_models_that_keep_two_replicas() {
     const STAY: &str = "its memory holds models that";

@@ -1,0 +1,31 @@
+//! The optional record of the hub's commit in a model's folder. Manifests and digests do not cover it.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use pomona_common::durable;
+use pomona_common::protocol::hub_origin::HubOrigin;
+
+const FILE: &str = "pomona.hub";
+
+/// A damaged record counts as none.
+pub(crate) fn read(folder: &Path) -> Option<HubOrigin> {
+    let origin: HubOrigin = serde_json::from_slice(&fs::read(folder.join(FILE)).ok()?).ok()?;
+    (!origin.commits.is_empty()).then_some(origin)
+}
+
+/// The model works without the record, so a failure is only logged.
+pub(crate) fn write(folder: &Path, origin: &HubOrigin) {
+    let path = folder.join(FILE);
+    let written = if origin.commits.is_empty() {
+        fs::remove_file(&path).or_else(|error| if path.exists() { Err(error) } else { Ok(()) })
+    } else {
+        let json = serde_json::to_string_pretty(origin).map_err(io::Error::from);
+        json.and_then(|json| durable::write(&path, &json))
+    };
+
+    if let Err(error) = written {
+        tracing::warn!(%error, "cannot record the hub's commit, so rented Macs copy the model from the cluster");
+    }
+}
