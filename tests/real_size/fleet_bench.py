@@ -1,4 +1,4 @@
-"""Runs the cases of `cargo xtask bench cluster` or `bench recovery`. Prints each case's figures or its error."""
+"""Runs the cases of `cargo xtask bench cluster`, `recovery` or `network`. Prints each case's figures or its error."""
 
 import argparse
 import json
@@ -8,12 +8,19 @@ import traceback
 from pathlib import Path
 
 import recovery
+import shared_prefill
+import sites
 import team_day
 import throughput
+import uplink
 from node import Product
 from simulator import Libraries
 
-CASES = {"cluster": lambda product: throughput.cases(product) | team_day.cases(product), "recovery": recovery.cases}
+CASES = {
+    "cluster": lambda product: throughput.cases(product) | team_day.cases(product),
+    "recovery": recovery.cases,
+    "network": lambda product: uplink.cases(product) | shared_prefill.cases(product),
+}
 
 
 def main() -> None:
@@ -24,6 +31,8 @@ def main() -> None:
     parser.add_argument("--build", type=Path, required=True, help="folder for the compiled device")
     parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this")
     arguments = parser.parse_args()
+    if arguments.benchmark == "network":
+        sites.restart_in_own_network()
 
     build = arguments.build.resolve()
     product = Product.prepare(arguments.programs.resolve(), Libraries.build(arguments.mlx_headers, build, "paced_clock"), build)

@@ -147,7 +147,7 @@ class Node:
         with (self.folder / "node.log").open("ab") as log:
             self._process = subprocess.Popen(
                 [self.product.programs / "pomona", subcommand],
-                env=self._environment | preloading(self.product.libraries.host),
+                env=preloading(self.product.libraries.host) | self._environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -14,6 +14,7 @@ mod idle;
 mod images;
 mod kv_bits;
 mod machines;
+mod network;
 mod percentiles;
 mod prompts;
 mod rack;
@@ -48,6 +49,8 @@ pub(crate) enum Kind {
     Cluster,
     /// A stream's pause when its Mac dies, a write's wait when the leader dies, and the time until work leaves a hot laptop.
     Recovery,
+    /// Copies and a job over an office's uplink, and shared prefills at 1 Gbit/s against one Mac. Needs `unshare`, `ip` and `tc`.
+    Network,
     /// Throughput and TTFT of the engine against mlx_lm.server on the same weights.
     Engine,
     /// Prefix-cache hits and memory over the long conversations of a coding agent, against mlx_lm.server.
@@ -124,8 +127,8 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
     let programs = match figures::given_programs() {
         Some(folder) => {
             anyhow::ensure!(
-                matches!(kind, Kind::Cluster | Kind::Recovery),
-                "{} is only for `bench cluster` and `bench recovery`",
+                matches!(kind, Kind::Cluster | Kind::Recovery | Kind::Network),
+                "{} is only for `bench cluster`, `recovery` and `network`",
                 figures::PROGRAMS_VARIABLE
             );
             mlx::ensure()?;
@@ -143,6 +146,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Page => return figures::write_page(),
         Kind::Cluster => ("cluster", cluster::throughput(&programs)),
         Kind::Recovery => ("recovery", cluster::recovery(&programs)),
+        Kind::Network => ("network", network::network(&programs)),
         Kind::Engine => ("engine", engine::engine(&programs, rounds)),
         Kind::Agent => ("agent", agent::agent(rounds)),
         Kind::Families => ("families", families::families(&programs, rounds)),
@@ -167,7 +171,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         (json!({ "whole run": failed.cell() }), Value::Null)
     });
     let notes: &[&str] = match kind {
-        Kind::Cluster | Kind::Recovery => &cluster::NOTES,
+        Kind::Cluster | Kind::Recovery | Kind::Network => &cluster::NOTES,
         Kind::Agent => &agent::NOTES,
         Kind::Speculation => &speculation::NOTES,
         _ => &[],
@@ -182,6 +186,7 @@ fn build_for(kind: Kind) -> anyhow::Result<()> {
     match kind {
         Kind::Cluster
         | Kind::Recovery
+        | Kind::Network
         | Kind::Engine
         | Kind::Agent
         | Kind::Families

@@ -73,17 +73,16 @@ pub(super) fn recovery(programs: &Path) -> anyhow::Result<(Value, Value)> {
     Ok((results.figures, Value::Null))
 }
 
-fn run_cases(benchmark: &str, programs: &Path) -> anyhow::Result<Value> {
+pub(super) fn run_cases(benchmark: &str, programs: &Path) -> anyhow::Result<Value> {
     ensure!(cfg!(target_os = "linux"), "{}", simulated_mac::NEEDS_LINUX);
     let mut command = simulated_mac::script(python::without_packages()?, "fleet_bench.py", programs);
     let text = output(benchmark, command.arg(benchmark))?;
     Ok(serde_json::from_str(&text)?)
 }
 
-fn throughput_figures(cases: &Value) -> Results {
+/// Each case's own figures, or its failure.
+pub(super) fn case_results(cases: &Value) -> Results {
     let mut results = Results::default();
-    let figure = |case: &str, name: &str| cases[case][name].as_f64().unwrap_or(f64::NAN);
-
     for (name, case) in cases.as_object().into_iter().flatten() {
         let mut group = results.group(name);
         if let Some(error) = case["error"].as_str() {
@@ -92,6 +91,12 @@ fn throughput_figures(cases: &Value) -> Results {
         }
         case.as_object().into_iter().flatten().for_each(|(row, value)| group.set(row, value.clone()));
     }
+    results
+}
+
+fn throughput_figures(cases: &Value) -> Results {
+    let mut results = case_results(cases);
+    let figure = |case: &str, name: &str| cases[case][name].as_f64().unwrap_or(f64::NAN);
 
     for job in BALANCED_JOBS {
         let ratio = figure(job, JOB_S) / figure(job, "HAProxy, s");
