@@ -25,6 +25,8 @@ const CHUNK_TOKENS: f64 = 512.0;
 const LINK_BYTES_PER_S: f64 = 110e6;
 /// Grants, tickets, connections and the last block.
 const OVERHEAD: Duration = Duration::from_secs(2);
+/// Nodes open no port by default, so each stage waits for a direct connection before it takes the coordinator's relay.
+const OVERHEAD_PER_STAGE: Duration = Duration::from_secs(1);
 /// More than any model has. The figure comes from a peer.
 const MAX_LAYERS: u32 = 1024;
 
@@ -216,7 +218,8 @@ fn pipeline_seconds(pipeline: &[Timed], layers: &[u32], staging: Staging, tokens
     let remote_share = 1.0 - layers.last().map_or(0.0, share);
     let received =
         staging.kv_bytes_per_token as f64 * remote_share + staging.activation_bytes_per_token as f64;
-    computing.max(received * tokens / LINK_BYTES_PER_S) + OVERHEAD.as_secs_f64()
+    let overhead = OVERHEAD + OVERHEAD_PER_STAGE * pipeline.len() as u32;
+    computing.max(received * tokens / LINK_BYTES_PER_S) + overhead.as_secs_f64()
 }
 
 fn stages_of(pipeline: &[Timed], layers: &[u32]) -> Vec<(NodeId, Stage)> {

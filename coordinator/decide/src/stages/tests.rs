@@ -44,7 +44,7 @@ fn ranges(plan: &StagePlan) -> Vec<(u128, Range<usize>)> {
 fn four_minis_prefill_a_long_prompt_in_a_quarter_of_the_time() {
     let plan = plan(100_000, 0, &replicas(&[1.0; 6])).unwrap();
     assert_eq!(ranges(&plan), [(1, 0..16), (2, 16..32), (3, 32..48), (0, 48..64)]);
-    assert_eq!([plan.alone, plan.together].map(|time| time.as_secs()), [1145, 292]);
+    assert_eq!([plan.alone, plan.together].map(|time| time.as_secs()), [1145, 296]);
 }
 
 #[test]
@@ -59,8 +59,8 @@ fn ranges_follow_speeds_but_not_their_noise() {
 fn a_plan_has_to_save_ten_seconds_and_thirty_percent() {
     let refusal = |tokens, cached, slowdowns: &[f64]| plan(tokens, cached, &replicas(slowdowns)).err();
     let small = Some(Unshared::SmallSaving);
-    assert_eq!(refusal(4000, 0, &[1.0; 2]), None);
-    assert_eq!(refusal(3400, 0, &[1.0; 2]), small, "9 s");
+    assert_eq!(refusal(4400, 0, &[1.0; 2]), None);
+    assert_eq!(refusal(3900, 0, &[1.0; 2]), small, "9 s");
     assert_eq!(refusal(100_000, 0, &[1.0, 2.0]), None);
     assert_eq!(refusal(100_000, 0, &[1.0, 3.0]), small, "25 %");
     assert_eq!(refusal(100_000, 97_000, &[1.0; 4]), small, "an agent's usual turn");
