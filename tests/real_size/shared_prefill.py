@@ -9,14 +9,17 @@ import time
 from collections.abc import Callable
 
 import models
-from fleet import M4, REPORTS_S, ULTRA, Machine, started, stored, unpaced
+from fleet import M4, REPORTS_S, Machine, started, stored, unpaced
 from fleet_loads import CHAT, letters
 from node import MODEL, Node, Product
 from simulator import Mac
 from sites import gigabit_lan
+from team_day import M4_PRO
 from throughput import Figures
 
 ESTIMATE = re.compile(r"prefill a prompt together.* alone_s=(\d+) together_s=(\d+)")
+# Other nodes dial 127.0.0.1, so they reach no port for KV, as by default.
+CLOSED_PORT = {"POMONA_NODE_QUIC": "127.0.0.2:0"}
 
 
 def first_token_s(node: Node, port: int, tokens: int) -> float:
@@ -28,7 +31,7 @@ def first_token_s(node: Node, port: int, tokens: int) -> float:
 
 
 def compare(product: Product, mac: Mac, count: int, tokens: int) -> Figures:
-    machine = Machine("rack", mac, {MODEL: stored(models.named("Qwen3.5-9B").without_head())})
+    machine = Machine("rack", mac, {MODEL: stored(models.named("Qwen3.5-9B").without_head())}, CLOSED_PORT)
     with gigabit_lan(), started(product, [machine] * count, 1) as fleet:
         first, *others = fleet.nodes.values()
         # A node answers its own endpoint alone, and learns its speed from that.
@@ -40,6 +43,7 @@ def compare(product: Product, mac: Mac, count: int, tokens: int) -> Figures:
         time.sleep(2 * REPORTS_S)
         together_s = first_token_s(first, first.port, tokens)
         log = first.log()
+        assert not any('path="direct"' in node.log() for node in fleet.nodes.values()), "KV has passed by the coordinator"
 
     estimate = ESTIMATE.search(log)
     assert estimate and "a stage failed" not in log, f"the prefill was not shared to its end: {log[-500:]}"
@@ -50,5 +54,5 @@ def cases(product: Product) -> dict[str, Callable[[], Figures]]:
     return {
         "prefill on 2": lambda: compare(product, M4, 2, 13_000),
         "prefill on 4": lambda: compare(product, M4, 4, 13_000),
-        "prefill on 2 Ultras": lambda: compare(product, ULTRA, 2, 60_000),
+        "prefill on 2 Pros": lambda: compare(product, M4_PRO, 2, 30_000),
     }

@@ -4,6 +4,7 @@ import contextlib
 import functools
 import http.server
 import json
+import random
 import statistics
 import tempfile
 import threading
@@ -71,6 +72,13 @@ def office(product: Product, first: Machine, round_trip_s: float = ROUND_TRIP_S,
 def write_model(folder: Path) -> int:
     """Writes a model of about 100 MB, and returns its bytes."""
     models.of_shape(models.tiny().config | {"intermediate_size": 1 << 20}).write(folder)
+
+    # A resumed copy would find chunks of zeros in its holes, and never ask for them.
+    weights = folder / "model.safetensors"
+    with weights.open("r+b") as file:
+        start = file.seek(8 + int.from_bytes(file.read(8), "little"))
+        file.write(random.Random(0).randbytes(weights.stat().st_size - start))
+
     return sum(file.stat().st_size for file in folder.iterdir())
 
 
@@ -148,6 +156,7 @@ def copy(product: Product, outage_s: float) -> Figures:
         pull.result()
         seconds, sent_mb = time.monotonic() - began, (up.carried_bytes - before) / 1e6
 
+    assert sent_mb >= size / 1e6, f"only {sent_mb} MB have crossed the line"
     if outage_s:
         return {"sent, MB": sent_mb}
     return {

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::cluster::{case_results, run_cases};
 use super::results::{Bound, Results};
 
-const PREFILLS: [&str; 3] = ["prefill on 2", "prefill on 4", "prefill on 2 Ultras"];
+const PREFILLS: [&str; 3] = ["prefill on 2", "prefill on 4", "prefill on 2 Pros"];
 /// Four chunks of 4 MiB are under way at once.
 const MAX_RESENT_MB: f64 = 20.0;
 /// The coordinator logs its estimate in whole seconds.
