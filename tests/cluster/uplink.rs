@@ -152,8 +152,14 @@ impl Pull {
         }
     }
 
-    fn succeeds(&mut self) -> bool {
-        eventually("the pull ends", SOON, || self.outcome().is_some());
+    /// Waits for as long as chunks arrive: a busy machine's delays look like a full line, and slow a copy.
+    fn succeeds(&mut self, rented: &Machine) -> bool {
+        while self.outcome().is_none() {
+            let before = arrived_bytes(rented);
+            eventually("the pull goes on", SOON, || {
+                self.outcome().is_some() || arrived_bytes(rented) != before
+            });
+        }
         self.outcome() == Some(true)
     }
 }
@@ -167,7 +173,7 @@ pub(crate) fn outage(_: Scale) -> Value {
     pull.waits("it is not connected", &rented);
     office.line.control("cut none");
 
-    assert!(pull.succeeds(), "{}", pull.said());
+    assert!(pull.succeeds(&rented), "{}", pull.said());
     assert!(pull.said().contains("rented: copying through a coordinator"), "{}", pull.said());
     assert!(!rented.log().contains("failed to copy"), "{}", rented.log());
 
@@ -188,7 +194,7 @@ pub(crate) fn own_pull_in_an_outage(_: Scale) -> Value {
     office.line.control("rate 200");
     office.line.control("cut none");
 
-    assert!(pull.succeeds(), "{}", pull.said());
+    assert!(pull.succeeds(&rented), "{}", pull.said());
     assert!(!rented.log().contains("no longer wanted"), "{}", rented.log());
     Value::Null
 }
@@ -203,7 +209,7 @@ pub(crate) fn sleeping_source(_: Scale) -> Value {
     office.line.control("rate 200");
     office.mini.signal("CONT");
 
-    assert!(pull.succeeds(), "{}", pull.said());
+    assert!(pull.succeeds(&rented), "{}", pull.said());
     assert!(!rented.log().contains("no longer wanted"), "{}", rented.log());
     Value::Null
 }
@@ -218,7 +224,7 @@ pub(crate) fn unwanted_copy(_: Scale) -> Value {
     office.coordinator.json(&["cloud", "private", NAME]);
     eventually("the line is missed", SOON, || pull.said().contains("waiting (no coordinator"));
     office.line.control("cut none");
-    assert!(!pull.succeeds(), "{}", pull.said());
+    assert!(!pull.succeeds(&rented), "{}", pull.said());
     eventually("the waiting copy is deleted", SOON, || arrived_bytes(&rented) == 0);
 
     office.coordinator.json(&["cloud", "private", NAME, "--no"]);
@@ -249,7 +255,9 @@ pub(crate) fn near_source(_: Scale) -> Value {
     laptop.json(&["model", "rm", NAME]);
     damage_unnoticed(&mut office.mini);
     await_report(&office.coordinator, "mini");
-    laptop.json(&["pull", NAME]);
+    // A wrong chunk ends the command unless the far holder's arrives soon. The copy goes on either way.
+    laptop.pomona(&["pull", NAME]);
+    eventually("the model arrives", SOON, || laptop.path("node/models/coder").exists());
     assert!(laptop.log().contains("chunk digest mismatch") && has_given(), "{}", laptop.log());
     Value::Null
 }
