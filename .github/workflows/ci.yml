@@ -156,7 +156,7 @@ jobs:
   # A hosted Mac's GPU is paravirtual, so its speeds predict none of a real Mac.
   bench:
     runs-on: macos-26
-    timeout-minutes: 150
+    timeout-minutes: 195
     steps:
       - uses: actions/checkout@v5
         with:
@@ -182,7 +182,17 @@ jobs:
         name: Measure Pomona in turn with mlx_lm.server, on a paravirtual GPU
         if: ${{ !cancelled() && steps.build.outcome == 'success' && steps.mlx-lm.outcome == 'success' }}
         timeout-minutes: 45
-        run: .github/logged.sh bench-paravirtual-gpu .github/bench.sh target/release/pomona "$RUNNER_TEMP/venv/bin/python"
+        run: >-
+          .github/logged.sh bench-smollm2 .github/bench.sh target/release/pomona "$RUNNER_TEMP/venv/bin/python"
+          smollm2 HuggingFaceTB/SmolLM2-135M-Instruct
+      # The smallest model of the family that README recommends.
+      - id: bench-qwen
+        name: The same with Qwen 3.5 in 4 bits
+        if: ${{ !cancelled() && steps.build.outcome == 'success' && steps.mlx-lm.outcome == 'success' }}
+        timeout-minutes: 45
+        run: >-
+          .github/logged.sh bench-qwen .github/bench.sh target/release/pomona "$RUNNER_TEMP/venv/bin/python"
+          qwen mlx-community/Qwen3.5-0.8B-4bit
       - id: selftest
         name: Self-test on Metal
         if: ${{ !cancelled() && steps.build.outcome == 'success' }}

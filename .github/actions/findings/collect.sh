@@ -34,18 +34,28 @@ summarize_selftest() {
             | "| \(.name) | \(.verdict) | \(.found // "" | gsub("[\n|]"; " ")) |")' selftest.json
 }
 
+summarize_answers() {
+    printf '\n| %s | answer |\n|---|---|\n' "$1"
+    jq -r 'to_entries[] | "| \(.key) | \(.value | gsub("[\n|]"; " ")) |"' "$1"
+}
+
 summarize_bench() {
-    printf "\n**Speeds of a paravirtual GPU, which predict none of a real Mac.**\n\n"
+    printf "\n**%s has speeds of a paravirtual GPU, which predict none of a real Mac.**\n\n" "$1"
     jq -r 'def rounded: if . then . * 100 | round / 100 else "" end;
         "\(.machine.chip), \(.engine.backend), \(.engine.precision). The side `other` is mlx_lm.server.\n",
         "| phase | context | streams | side | tokens/s | ratio |\n|---|---|---|---|---|---|",
         (.summary[] | "| \(.phase) | \(.context) | \(.streams) | \(.side) | \(.tok_s | rounded) | \(.ratio | rounded) |")
-    ' bench-paravirtual-gpu.json
+    ' "$1"
 }
 
 {
     summarize_steps "$1"
     [[ ! -s selftest.json ]] || summarize_selftest
-    [[ ! -s bench-paravirtual-gpu.json ]] || summarize_bench
+    for file in answers-*.json; do
+        [[ ! -s $file ]] || summarize_answers "$file"
+    done
+    for file in bench-paravirtual-gpu-*.json; do
+        [[ ! -s $file ]] || summarize_bench "$file"
+    done
     printf '\nThe artifact findings-%s has the reports, raw sensor readings and logs.\n' "$1"
 } | tee summary.md >>"$GITHUB_STEP_SUMMARY"
