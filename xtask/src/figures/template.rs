@@ -7,9 +7,7 @@
 //! | `{GROUP > FIGURE}`, `{FIGURE}` | a figure, with its range and failed rounds |
 //! | `{FIGURE in %}` | a share as a percentage |
 //! | `{FIGURE, rounded}` | a figure with two digits, without its range |
-//! | `{RATIO as more/less}` | the distance of a ratio from 1, as in "14 % less" |
 //! | `{source}`, `{libraries}` | sentences on the command, version, machine and libraries |
-//! | `{gpu}` | the GPU of a machine that has one |
 //! | `{/POINTER}` | any value of the result, by its JSON pointer |
 
 use std::fs;
@@ -56,9 +54,8 @@ pub(super) fn fill<'a>(template: &str, result: &'a Value) -> (String, Vec<Row<'a
         let value = match name {
             "source" => Some(source(result)),
             "libraries" => Some(libraries(result)),
-            "gpu" => gpu(result),
             _ if name.starts_with('/') => result.pointer(name).map(number),
-            _ => verdict(result, name).or_else(|| take(&mut unused, name)),
+            _ => rounded(result, name).or_else(|| take(&mut unused, name)),
         };
         text.push_str(value.as_deref().unwrap_or(MISSING));
         text.push_str(rest);
@@ -66,26 +63,13 @@ pub(super) fn fill<'a>(template: &str, result: &'a Value) -> (String, Vec<Row<'a
     (text, unused)
 }
 
-fn gpu(result: &Value) -> Option<String> {
-    let (gpu, _) = result["machine"].as_str()?.split_once(", ")?;
-    Some(gpu.to_owned())
-}
-
-/// Formats a figure with two digits, or a ratio as a difference in percent; `None` for other placeholders.
-fn verdict(result: &Value, placeholder: &str) -> Option<String> {
-    let value = |name: &str| {
-        let key = name.split_once(" > ").unwrap_or(("", name));
-        let (_, _, figure) =
-            rows(&result["figures"]).into_iter().find(|(group, figure, _)| (*group, *figure) == key)?;
-        figure.get("value").unwrap_or(figure).as_f64()
-    };
-    if let Some(name) = placeholder.strip_suffix(", rounded") {
-        return value(name).map(two_digits);
-    }
-
-    let (name, words) = placeholder.rsplit_once(" as ")?;
-    let (ratio, (more, less)) = (value(name)?, words.split_once('/')?);
-    Some(format!("{:.0} % {}", 100.0 * (ratio - 1.0).abs(), if ratio >= 1.0 { more } else { less }))
+/// Formats a figure with two digits; `None` for other placeholders.
+fn rounded(result: &Value, placeholder: &str) -> Option<String> {
+    let name = placeholder.strip_suffix(", rounded")?;
+    let key = name.split_once(" > ").unwrap_or(("", name));
+    let (_, _, figure) =
+        rows(&result["figures"]).into_iter().find(|(group, figure, _)| (*group, *figure) == key)?;
+    figure.get("value").unwrap_or(figure).as_f64().map(two_digits)
 }
 
 fn two_digits(value: f64) -> String {
@@ -138,16 +122,15 @@ mod tests {
 
     #[test]
     fn conditions_come_from_the_result() {
-        let result = json!({ "machine": "H200, 16 cores, Xeon", "raw": { "a side": { "context": 13_000 } } });
-        let (text, _) = fill("{gpu}: {/raw/a side/context}, {/commit}", &result);
-        assert_eq!(text, "H200: 13,000, –");
+        let result = json!({ "raw": { "a side": { "context": 13_000 } } });
+        let (text, _) = fill("{/raw/a side/context}, {/commit}", &result);
+        assert_eq!(text, "13,000, –");
     }
 
     #[test]
-    fn a_verdict_has_two_digits_and_says_which_way_a_ratio_goes() {
+    fn a_rounded_figure_has_two_digits() {
         let result = json!({ "figures": { "a": 0.998, "b": 7941, "c": 0.862, "d": { "value": 1.144, "rounds": 3, "failures": 0 } } });
-        let (text, _) =
-            fill("{a, rounded}, {b, rounded}, {c, rounded}; {c as up/down}, {d as up/down}", &result);
-        assert_eq!(text, "1.0, 7,900, 0.86; 14 % down, 14 % up");
+        let (text, _) = fill("{a, rounded}, {b, rounded}, {c, rounded}, {d, rounded}", &result);
+        assert_eq!(text, "1.0, 7,900, 0.86, 1.1");
     }
 }
