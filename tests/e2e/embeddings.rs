@@ -75,9 +75,10 @@ fn long_list_spreads_over_nodes_in_order_and_survives_the_death_of_one() {
     }
     let parts = input.len().div_ceil(limits::ENCODING_INPUTS) as u64;
     let all_finished = || finished(&coordinator).iter().sum::<u64>();
-    eventually("all parts are reported", SOON, || all_finished() >= parts);
-    let of_nodes = finished(&coordinator);
-    assert!(of_nodes.iter().all(|count| *count > 0), "{of_nodes:?}");
+    // Each node reports in its own time.
+    eventually("all parts are reported, and each node has some", SOON, || {
+        all_finished() >= parts && finished(&coordinator).iter().all(|count| *count > 0)
+    });
 
     // The frozen engine holds its parts until its node dies.
     send("STOP", victim.engine_pid());
