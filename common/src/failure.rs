@@ -74,7 +74,8 @@ pub enum Failure {
     /// The sequence exceeds this node's usable context; a node with more memory may hold it.
     #[error("the prompt has {tokens} tokens, but the model's usable context is {context} tokens")]
     ContextExceeded { tokens: u32, context: u32 },
-    /// A step gave NaN or infinity, also on plain operations. The same node would fail again; another one may not.
+    /// A step gave NaN or infinity, also on plain operations, or an adopted server fails only this request. The same
+    /// node would fail again; another one may not.
     #[error("the engine could not compute the answer: {detail}")]
     StepFailed { detail: String },
     /// The model is on other machines, and this node reaches no coordinator. Never sent to a peer.
@@ -143,6 +144,8 @@ pub enum AnswerFault {
 const TOO_OLD_FOR_IMAGES: &str = "too old for images";
 /// Marks a [`Failure::ModelNotLoaded`] as an owner's refusal, likewise.
 const DECLINED: &str = "declined other people's requests";
+/// Marks a [`Failure::ModelNotLoaded`] as the error of an adopted server, likewise.
+pub const ADOPTED_SERVER: &str = "the server of this model";
 /// Marks a [`Failure::Internal`] as the end of a spoiled answer. Every peer knows that variant, and none resumes from it.
 const SPOILED_ANSWER: &str =
     "the model's weights were found spoiled during this answer, so it may be wrong; send the request again";
@@ -365,7 +368,8 @@ fn shortened(name: &str) -> String {
 }
 
 fn unavailability(detail: &str) -> &'static str {
-    if detail.contains(DECLINED) { "is unavailable" } else { "is not loaded on any node yet" }
+    let is_loaded = detail.contains(DECLINED) || detail.starts_with(ADOPTED_SERVER);
+    if is_loaded { "is unavailable" } else { "is not loaded on any node yet" }
 }
 
 fn with_no_cloud(detail: &str, why: &str) -> String {

@@ -3,10 +3,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pomona_tests::batches::{CHAT, Client, has_ended, input};
 use pomona_tests::{Cluster, MODEL, SOON, eventually, greedy, post_to};
 use serde_json::{Value, json};
 
@@ -14,6 +15,8 @@ use serde_json::{Value, json};
 const UPSTREAM_MODEL: &str = "mlx-community/Qwen3-4B-4bit";
 /// What the cluster calls it.
 const SERVED: &str = "served";
+/// Stands for an input that a server cannot take: llama-server answers 500 to an image for a text model.
+const BAD_WORD: &str = "quince";
 
 /// A server of one model.
 #[derive(Default)]
@@ -34,6 +37,12 @@ struct StandIn {
     is_ollama: bool,
     /// Whether its model only embeds and ranks.
     is_encoder: bool,
+    /// Whether the server answers 501 to embeddings, as llama-server does without `--embeddings`.
+    only_chats: bool,
+    /// Whether the server answers 500 to every request for its model, and not only to those with [`BAD_WORD`].
+    is_broken: AtomicBool,
+    /// Requests that got 500.
+    failed: AtomicU64,
 }
 
 impl StandIn {
@@ -81,7 +90,14 @@ impl StandIn {
         }
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
+        let is_failing =
+            self.is_broken.load(Ordering::SeqCst) || String::from_utf8_lossy(&body).contains(BAD_WORD);
+
         match first.split(' ').nth(1) {
+            Some("/v1/chat/completions" | "/v1/embeddings") if is_failing => {
+                self.failed.fetch_add(1, Ordering::SeqCst);
+                document(&socket, 500, &json!({"error": {"message": "it has failed"}}))
+            }
             _ if self.key.is_some() && shown.as_deref() != self.key => {
                 document(&socket, 401, &json!({"error": {"message": "no key", "code": "invalid_api_key"}}))
             }
@@ -114,6 +130,9 @@ impl StandIn {
                     stream(&socket, &serde_json::from_slice(&body).unwrap_or_default(), !self.is_macmlx);
                 self.active.fetch_sub(1, Ordering::SeqCst);
                 done
+            }
+            Some("/v1/embeddings") if self.only_chats => {
+                document(&socket, 501, &json!({"error": {"message": "not supported"}}))
             }
             Some("/v1/embeddings") => {
                 document(&socket, 200, &embeddings(&serde_json::from_slice(&body).unwrap_or_default()))
@@ -355,4 +374,55 @@ fn ollama_keeps_its_names_and_context_and_drops_no_history() {
         let (status, answer) = post_to(home.coordinator, "/v1/chat/completions", &body);
         assert_eq!((status, &answer["error"]["code"]), (expected, &code), "{answer}");
     }
+}
+
+#[test]
+fn embeddings_from_a_server_that_only_chats_are_not_worth_a_retry() {
+    let server = StandIn::listen(StandIn { only_chats: true, ..StandIn::default() });
+    let home = Cluster::start("echo:1");
+    home.json(&["engine", "adopt", &server.url(), "--name", SERVED]);
+
+    eventually("the request gets the reason", SOON, || {
+        let (status, answer) =
+            post_to(home.node, "/v1/embeddings", &json!({ "model": SERVED, "input": "Hi" }));
+        status == 500 && answer.to_string().contains("HTTP 501")
+    });
+}
+
+#[test]
+fn a_line_fails_only_if_the_server_answers_other_requests() {
+    let server = StandIn::listen(StandIn::default());
+    let home = Cluster::start("echo:1");
+    home.json(&["engine", "adopt", &server.url(), "--name", SERVED]);
+    eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
+    let chat = |text: &str| json!({ "model": SERVED, "max_tokens": 1, "messages": [{ "role": "user", "content": text }] });
+
+    for (port, path, body) in [
+        (home.node, CHAT, chat(BAD_WORD)),
+        (home.coordinator, CHAT, chat(BAD_WORD)),
+        (home.coordinator, "/v1/embeddings", json!({ "model": SERVED, "input": BAD_WORD })),
+    ] {
+        eventually("a direct request gets the reason", SOON, || {
+            let (status, answer) = post_to(port, path, &body);
+            status == 500 && answer.to_string().contains("fails this request, and answers others")
+        });
+    }
+
+    server.is_broken.store(true, Ordering::SeqCst);
+    let (status, answer) = ask(&home, SERVED, 3);
+    assert!(status == 503 && answer.contains("is unavailable") && answer.contains("HTTP 500"), "{answer}");
+    let client = Client { port: home.coordinator, key: "none" };
+    let before = server.failed.load(Ordering::SeqCst);
+    let id = client.submit(&input(["apple", BAD_WORD].map(chat)));
+    // More requests than all attempts of both lines make, with their probes.
+    eventually("the lines are sent again and again", SOON, || {
+        server.failed.load(Ordering::SeqCst) > before + 64
+    });
+    assert_eq!(client.batch(&id)["request_counts"], json!({ "total": 2, "completed": 0, "failed": 0 }));
+
+    server.is_broken.store(false, Ordering::SeqCst);
+    let batch = client.wait_for(&id, has_ended);
+    assert_eq!(batch["request_counts"], json!({ "total": 2, "completed": 1, "failed": 1 }));
+    let failed = client.lines(&batch["error_file_id"]).remove(0);
+    assert!(failed["custom_id"] == "request-1" && failed.to_string().contains("HTTP 500"), "{failed}");
 }

@@ -2,6 +2,7 @@
 //! parallel requests by the same knobs as `pomona-engine`. A server finishes what it has begun, so shedding batch work
 //! only keeps it from beginning, and takes it back from the queue.
 
+mod blame;
 mod load;
 mod queue;
 mod reported;

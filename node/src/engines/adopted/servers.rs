@@ -101,7 +101,11 @@ pub async fn load_model(client: &Client, name: ModelName, there: &str) -> Result
     Err(error)
 }
 
-async fn read_answer(client: &Client, ask: &TextRequest, there: &str) -> Result<(), UpstreamError> {
+pub(super) async fn read_answer(
+    client: &Client,
+    ask: &TextRequest,
+    there: &str,
+) -> Result<(), UpstreamError> {
     let mut answer = client.turn(2)?.ask(ask, there).await?;
     while answer.next().await?.is_some() {}
     Ok(())

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pomona_common::failure::InvalidCode;
+use pomona_common::failure::{ADOPTED_SERVER, InvalidCode};
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Failure, FinishReason, ModelName, TextRequest, Usage};
@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::ServerUpdate;
 use super::load::{Load, Others};
 use super::queue::{Job, Slots};
+use super::{ServerUpdate, blame};
 use crate::engines::adopted::{Adopted, fill, ollama, servers};
 
 /// Interval between checks for a missing server, and of the load of a running one.
@@ -139,10 +139,17 @@ impl Server {
         let (client, adopted) = (self.client.clone(), self.adopted.clone());
         async move {
             let ended = match pomona_api::fill_body(&ask) {
-                Some(body) => make_fill(&client, (ask, body), &adopted, sequence, &updates).await,
+                Some(body) => make_fill(&client, (ask.clone(), body), &adopted, sequence, &updates).await,
                 None => make(&client, &ask, &adopted, sequence, &updates).await,
             };
-            let ended = ended.unwrap_or_else(Ended::Failed);
+            let ended = match ended {
+                Ok(ended) => ended,
+                Err(error) if blame::is_of_request(&error, &client, &ask, &adopted.model).await => {
+                    Ended::FailedAlone(error)
+                }
+                Err(error) => Ended::Failed(error),
+            };
+
             // Fails only when the receiver is gone.
             let _ = updates.send(ServerUpdate::Ended(sequence, ended)).await;
         }
@@ -226,6 +233,8 @@ pub(super) enum Ended {
         usage: Option<Usage>,
     },
     Failed(UpstreamError),
+    /// The server has failed at this request, and then answered another one.
+    FailedAlone(UpstreamError),
     /// A fill-in-the-middle request was refused for this reason.
     CannotFill(&'static str),
 }
@@ -235,7 +244,7 @@ impl Ended {
     pub(super) fn is_gone(&self) -> Option<String> {
         match self {
             Ended::Failed(error @ UpstreamError::Unreachable(_)) => Some(error.to_string()),
-            Ended::Failed(_) | Ended::CannotFill(_) | Ended::Whole { .. } => None,
+            Ended::Failed(_) | Ended::FailedAlone(_) | Ended::CannotFill(_) | Ended::Whole { .. } => None,
         }
     }
 
@@ -253,6 +262,12 @@ impl Ended {
             Ended::Failed(error) => {
                 tracing::warn!(%error, "request to the adopted server failed");
                 GenerationEvent::Failed(failure(&error, job))
+            }
+            // As after a failed step, other machines are asked, and a job's line has a few attempts.
+            Ended::FailedAlone(error) => {
+                tracing::warn!(%error, "the adopted server fails one request, and answers others");
+                let detail = format!("the adopted server fails this request, and answers others: {error}");
+                GenerationEvent::Failed(Failure::StepFailed { detail })
             }
         }
     }
@@ -278,7 +293,7 @@ fn accounting(job: &Job, began: Instant, usage: Option<Usage>, knob_version: u64
 /// Translates a server's error for the user. What another machine may do better becomes [`Failure::ModelNotLoaded`]:
 /// the request is tried elsewhere as long as nothing was sent.
 fn failure(error: &UpstreamError, job: &Job) -> Failure {
-    let text = format!("the server of this model: {error}");
+    let text = format!("{ADOPTED_SERVER}: {error}");
     match error {
         _ if error.is_context_exceeded() => Failure::invalid("", InvalidCode::ContextLengthExceeded, text),
         UpstreamError::Refused { status: 400 | 413 | 422, .. } | UpstreamError::Filtered => {
