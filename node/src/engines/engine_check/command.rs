@@ -117,11 +117,13 @@ pub enum Form {
 }
 
 impl Form {
-    /// Time after which the test is ended. A person waits for the full form, so it gets no more for compiling.
+    /// Time after which the test is ended. A person waits for the full form, so it does not outlast CUDA's compiling.
     pub fn timeout(self, engine: &EngineInfo) -> Duration {
         match self {
             Self::Short if engine.compiles_slowly() => Duration::from_secs(360),
             Self::Short => Duration::from_secs(30),
+            // Metal builds a pipeline for each kernel at its first use, and a new Mac has none in its shader cache.
+            Self::Full if engine.backend == "metal" => Duration::from_secs(600),
             Self::Full => Duration::from_secs(180),
         }
     }
