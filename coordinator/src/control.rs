@@ -343,7 +343,7 @@ async fn revoke_evicted(replica: &Replica, node: NodeId) {
     if !lease.is_some_and(|lease| lease.evicting) {
         return;
     }
-    let now_s = pomona_clocks::wall_s();
+    let now_s = replica.known().leases.departure_s(node, pomona_clocks::wall_s());
     let revoked = replica.write(Command::RevokeNode { node, now_s }).await;
     match revoked {
         Ok(_) => tracing::info!(%node, "the rented node has left"),

@@ -1,5 +1,7 @@
 //! Usage at the prices of a list. A cost is `None` when its usage was not measured, or has no price.
 
+use std::collections::BTreeSet;
+
 use pomona_common::{MachineRole, Money};
 use pomona_ledger::{Machine, Summary, Totals};
 
@@ -27,8 +29,53 @@ pub(crate) fn rented(summary: &Summary) -> impl Iterator<Item = &Machine> {
     summary.machines.iter().filter(|machine| machine.role == Some(MachineRole::Rented))
 }
 
-pub(crate) fn rent(machine: &Machine, prices: &PriceList) -> Option<f64> {
-    Some(hours(machine.member_s as f64) * prices.get(Item::Rent, &machine.totals.name)?)
+/// The hours of this month's rent. A provider's minimum is booked whole in the month of joining, and covers the first
+/// hours of later months too.
+pub(crate) fn billed_hours(summary: &Summary, machine: &Machine, prices: &PriceList) -> f64 {
+    let member = hours(machine.member_s as f64);
+    let Some(joined_s) = machine.joined_s else {
+        return member;
+    };
+
+    let minimum = prices.get(Item::MinimumHours, &machine.totals.name).unwrap_or(0.0);
+    let rented_s = rental_start_s(summary, machine, minimum).unwrap_or(joined_s);
+    let month_s = summary.month.seconds().start;
+    if rented_s == joined_s && joined_s >= month_s {
+        return member.max(minimum);
+    }
+
+    let prepaid = (minimum - hours((joined_s.max(month_s) - rented_s) as f64)).max(0.0);
+    (member - prepaid).max(0.0)
+}
+
+/// A reinstalled Mac joins again under its name. Within the minimum of hours, that is the same rental.
+fn rental_start_s(summary: &Summary, machine: &Machine, minimum: f64) -> Option<u64> {
+    let namesakes = rented(summary).filter(|other| other.totals.name == machine.totals.name);
+    let earlier = namesakes.filter(|other| other.joined_s <= machine.joined_s);
+    let joins: BTreeSet<_> = earlier.filter_map(|other| other.joined_s).collect();
+
+    let start_after =
+        |start_s, joined_s| if hours((joined_s - start_s) as f64) < minimum { start_s } else { joined_s };
+    joins.into_iter().reduce(start_after)
+}
+
+/// Says which hours the rent counts; `None` without a rented machine.
+pub(crate) fn rent_note(summary: &Summary, prices: &PriceList) -> Option<String> {
+    let first = rented(summary).next()?;
+    let lacks_minimum = |machine: &Machine| prices.get(Item::MinimumHours, &machine.totals.name).is_none();
+
+    let minimum = if rented(summary).any(lacks_minimum) {
+        "A provider may bill more: list its minimum as minimum_hours."
+    } else if first.joined_s.is_none() {
+        "The coordinator is too old to apply minimum_hours: update it."
+    } else {
+        "The minimum_hours count at least, in the month of joining."
+    };
+    Some(format!("Rent counts the hours from a Mac's joining until it left or its lease ended. {minimum}"))
+}
+
+pub(crate) fn rent(summary: &Summary, machine: &Machine, prices: &PriceList) -> Option<f64> {
+    Some(billed_hours(summary, machine, prices) * prices.get(Item::Rent, &machine.totals.name)?)
 }
 
 pub(crate) fn cost_elsewhere(totals: &Totals, prices: &PriceList) -> Option<f64> {
@@ -58,7 +105,7 @@ impl<'a> Bill<'a> {
         let energy = energy_cost(&summary.total, prices).or((!uses_energy).then_some(0.0));
         let parts = [
             ("energy", energy),
-            ("rent", rented(summary).map(|machine| rent(machine, prices)).sum()),
+            ("rent", rented(summary).map(|machine| rent(summary, machine, prices)).sum()),
             ("clouds", cloud_cost(&summary.total)),
         ];
         Self {

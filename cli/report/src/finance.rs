@@ -2,7 +2,9 @@
 
 use pomona_ledger::{Machine, NO_KEY, Summary, Totals, UNKNOWN};
 
-use crate::costs::{Bill, cloud_cost, cost_elsewhere, energy_cost, hours, kwh, rent, rented};
+use crate::costs::{
+    Bill, billed_hours, cloud_cost, cost_elsewhere, energy_cost, hours, kwh, rent, rent_note, rented,
+};
 use crate::document::{Bar, Cell, Chart, Document, INCOMPLETE, Row, Table, count, grouped, number, text};
 use crate::options::{self, Assumptions};
 use crate::prices::{ITEMS, PriceList};
@@ -33,7 +35,7 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
         usage("machines", &machines),
         usage("clouds", &summary.clouds),
         usage("classes", &summary.classes),
-        Table::new("rent", rented(summary).map(|machine| rent_row(machine, prices))),
+        Table::new("rent", rented(summary).map(|machine| rent_row(summary, machine, prices))),
     ];
     tables.extend(options::tables(summary, prices, assumptions));
     tables.push(price_table(prices));
@@ -42,6 +44,7 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     notes.extend(senders.iter().any(|totals| totals.name == UNKNOWN).then(|| UNKNOWN_SENDER.to_owned()));
     notes.extend(price_notes(summary, prices));
     notes.extend(options::missing_inputs(summary, prices));
+    notes.extend(options::missing_evidence(summary));
     let charts = [chart("Tokens by key", &summary.keys), chart("Tokens by machine", &machines)];
     Document {
         title: format!("Pomona in {}{}", summary.month, if summary.is_over { "" } else { ", so far" }),
@@ -109,14 +112,14 @@ fn sender_row(totals: &Totals, prices: &PriceList) -> Row {
     row
 }
 
-fn rent_row(machine: &Machine, prices: &PriceList) -> Row {
+fn rent_row(summary: &Summary, machine: &Machine, prices: &PriceList) -> Row {
     let (totals, rented) = (&machine.totals, hours(machine.member_s as f64));
     let used = totals
         .engine_ms
         .or((totals.requests == 0).then_some(0.0))
         // Engines that work at the same time book more time than passes.
         .map(|ms| hours(ms / 1e3).min(rented));
-    let rent = rent(machine, prices);
+    let rent = rent(summary, machine, prices);
     vec![
         ("name", text(&totals.name)),
         ("rented_hours", number(rented, 2)),
@@ -126,6 +129,7 @@ fn rent_row(machine: &Machine, prices: &PriceList) -> Row {
         ("rent_per_request", number(rent.map(|rent| rent / totals.requests as f64), 6)),
         ("rent_per_million_tokens", number(rent.map(|rent| 1e6 * rent / totals.tokens.total() as f64), 4)),
         ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
+        ("billed_hours", number(billed_hours(summary, machine, prices), 2)),
     ]
 }
 
@@ -145,7 +149,7 @@ fn price_table(prices: &PriceList) -> Table {
     Table::new("prices", rows)
 }
 
-/// Says that there is no price list, or which of its names match nothing.
+/// Says that there is no price list; or else which of its names match nothing, and which hours of rent count.
 pub fn price_notes(summary: &Summary, prices: &PriceList) -> Vec<String> {
     if prices.prices.is_empty() {
         return vec!["For costs, give a price list with --prices.".into()];
@@ -156,6 +160,7 @@ pub fn price_notes(summary: &Summary, prices: &PriceList) -> Vec<String> {
     names
         .iter()
         .map(|name| format!("The price list names {name}, which is no model or machine of this month."))
+        .chain(rent_note(summary, prices))
         .collect()
 }
 

@@ -122,3 +122,28 @@ pub(crate) fn missing_inputs(summary: &Summary, prices: &PriceList) -> Option<St
     (!missing.is_empty())
         .then(|| format!("To compare renting, buying and waiting, this report lacks: {missing}."))
 }
+
+/// Says what the options cannot show: refused work costs nothing in them, so waiting would look free.
+pub(crate) fn missing_evidence(summary: &Summary) -> Option<String> {
+    let mut laptops = summary.machines.iter().filter(|machine| machine.role == Some(MachineRole::Laptop));
+    let overflows = summary.clouds.iter().any(|cloud| cloud.tokens.total() > 0)
+        || laptops.any(|laptop| laptop.totals.batch_tokens.total() > 0);
+    let verdict = (!overflows).then(|| {
+        "No cloud answered and no laptop did batch work, so the table rent_buy_or_wait cannot judge whether another \
+         mini is needed."
+            .to_owned()
+    });
+
+    let missing = summary.models.iter().filter(|model| model.missed_minutes > 0);
+    let models: Vec<_> = missing.map(|model| model.name.as_str()).collect();
+    let Totals { missed_minutes, failed, .. } = summary.total;
+    let refusals = (missed_minutes > 0).then(|| {
+        format!(
+            "The cost of waiting leaves out the requests for {} that were refused, late or failed (missed minutes: \
+             {missed_minutes}, failed requests: {failed}).",
+            models.join(", ")
+        )
+    });
+
+    verdict.into_iter().chain(refusals).reduce(|verdict, refusals| format!("{verdict} {refusals}"))
+}

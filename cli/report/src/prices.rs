@@ -14,6 +14,8 @@ use rows::{Entry, entries};
 pub enum Item {
     Energy,
     Rent,
+    /// No price: the hours that a provider bills at least.
+    MinimumHours,
     Purchase,
     Input,
     CachedInput,
@@ -21,9 +23,10 @@ pub enum Item {
 }
 
 /// Each item with its name in the list, and what its price is for.
-pub(crate) const ITEMS: [(Item, &str, &str); 6] = [
+pub(crate) const ITEMS: [(Item, &str, &str); 7] = [
     (Item::Energy, "energy", "kWh"),
     (Item::Rent, "rent", "hour"),
+    (Item::MinimumHours, "minimum_hours", "rental"),
     (Item::Purchase, "purchase", "machine"),
     (Item::Input, "input", "million tokens"),
     (Item::CachedInput, "cached_input", "million tokens"),

@@ -93,6 +93,73 @@ fn an_idle_month_costs_its_rent() {
 }
 
 #[test]
+fn a_providers_minimum_is_booked_once_in_the_month_of_joining() {
+    let (id, january_s) = (NodeId::from_bits(1), "2027-01".parse::<Month>().unwrap().seconds().start);
+    let joined_s = january_s - 2 * 3600;
+    let rents = |minimum: &str, member_hours: u64| {
+        let prices = PriceList::parse(format!("item,name,price\nrent,,1\n{minimum}").as_bytes()).unwrap();
+        [joined_s, january_s].map(|at_s| {
+            let facts = vec![
+                Fact::Joined { id, name: "mini".into(), role: MachineRole::Rented, at_s: joined_s },
+                Fact::Left { id, name: "mini".into(), at_s: joined_s + member_hours * 3600 },
+            ];
+            let summary = SummaryBuilder::new(Month::of(at_s), facts, [].into()).finish(u64::MAX);
+            let report = pomona_report::finance::report(&summary, &prices, &ASSUMPTIONS).json();
+            report["cost"][0]["rent"].as_f64().unwrap()
+        })
+    };
+
+    for (minimum, member_hours, expected) in [
+        ("minimum_hours,,24", 0, [24.0, 0.0]),
+        ("minimum_hours,,24", 10, [24.0, 0.0]),
+        ("Minimum hours,mini,24", 30, [24.0, 6.0]),
+        ("minimum_hours,,1", 30, [2.0, 28.0]),
+        ("minimum_hours,other,24", 10, [2.0, 8.0]),
+        ("", 10, [2.0, 8.0]),
+    ] {
+        assert_eq!(rents(minimum, member_hours), expected, "{minimum} for {member_hours} hours");
+    }
+}
+
+#[test]
+fn a_reinstall_within_the_minimum_is_the_same_rental() {
+    let prices = PriceList::parse(b"item,name,price\nrent,,1\nminimum_hours,,24").unwrap();
+    let rent = |memberships: &[(&str, u64, u64)]| {
+        let facts = memberships.iter().zip(1..).flat_map(|(&(name, from_h, until_h), number)| {
+            let id = NodeId::from_bits(number);
+            [
+                Fact::Joined { id, name: name.into(), role: MachineRole::Rented, at_s: from_h * 3600 },
+                Fact::Left { id, name: name.into(), at_s: until_h * 3600 },
+            ]
+        });
+        let summary = SummaryBuilder::new(Month::of(0), facts.collect(), [].into()).finish(u64::MAX);
+        pomona_report::finance::report(&summary, &prices, &ASSUMPTIONS).json()["cost"][0]["rent"].clone()
+    };
+
+    assert_eq!(rent(&[("mini", 0, 3), ("mini", 4, 10), ("mini", 11, 24)]), 24.0);
+    assert_eq!(rent(&[("mini", 0, 3), ("mini", 4, 30)]), 30.0);
+    assert_eq!(rent(&[("mini", 0, 3), ("mini", 48, 50), ("mini", 51, 52)]), 48.0);
+    assert_eq!(rent(&[("mini", 0, 3), ("other", 4, 10)]), 48.0);
+}
+
+#[test]
+fn notes_name_the_hours_of_rent_and_what_the_options_cannot_judge() {
+    let with_clouds = report(&PriceList::parse(b"item,name,price\nrent,,1").unwrap())["notes"].to_string();
+    assert!(with_clouds.contains("from a Mac's joining until it left or its lease ended"), "{with_clouds}");
+    assert!(!with_clouds.contains("cannot judge") && !with_clouds.contains("refused"), "{with_clouds}");
+
+    let mut builder = SummaryBuilder::new(Month::of(0), Vec::new(), [].into());
+    let refusal =
+        json!({ "at_ms": 0, "model": "m", "class": "interactive", "outcome": "refused", "answers": [] });
+    builder.add(&serde_json::from_value(refusal).unwrap());
+    let overloaded = pomona_report::finance::report(&builder.finish(0), &PriceList::default(), &ASSUMPTIONS);
+
+    let notes = overloaded.json()["notes"].to_string();
+    assert!(notes.contains("cannot judge") && notes.contains("for m that were refused"), "{notes}");
+    assert!(notes.contains("missed minutes: 1") && !notes.contains("Rent counts"), "{notes}");
+}
+
+#[test]
 fn rented_utilisation_is_capped_at_100_percent() {
     let (month, id): (Month, _) = ("2026-12".parse().unwrap(), NodeId::from_bits(1));
     let joined = Fact::Joined { id, name: "mini".into(), role: MachineRole::Rented, at_s: 0 };
@@ -157,7 +224,8 @@ fn released_columns_keep_their_positions_in_a_spreadsheet() {
         "energy,rent,clouds,total,currency,total_elsewhere\r",
         "name,requests,failed,prompt_tokens,cached_tokens,completion_tokens,ttft_p50_ms,ttft_p95_ms,missed_minutes,\
          energy_kwh,metered_percent,energy_cost,cloud_cost,cost_elsewhere,joules,tok_s_p50,total_tok_s\r",
-        "name,rented_hours,used_hours,used_percent,rent,rent_per_request,cost_elsewhere,rent_per_million_tokens\r",
+        "name,rented_hours,used_hours,used_percent,rent,rent_per_request,cost_elsewhere,rent_per_million_tokens,\
+         billed_hours\r",
     ] {
         assert!(csv.contains(header), "{header}: {csv}");
     }

@@ -41,6 +41,9 @@ pub struct Machine {
     pub role: Option<MachineRole>,
     /// Time of this month in which it belonged to the cluster.
     pub member_s: u64,
+    /// Coordinators before 0.9.0 send none.
+    #[serde(default)]
+    pub joined_s: Option<u64>,
     pub totals: Totals,
 }
 
@@ -134,10 +137,12 @@ impl SummaryBuilder {
             let name = member.name.or(id.map(String::from)).unwrap_or_else(|| UNKNOWN.into());
             let member_s = overlap(member.joined_s, member.left_s);
             let used = self.machines.remove(&id);
-            if member_s > 0 || used.is_some() {
+            let has_joined = member.joined_s.is_some_and(|joined_s| span.contains(&joined_s));
+            if member_s > 0 || has_joined || used.is_some() {
                 machines.push(Machine {
                     role: member.role,
                     member_s,
+                    joined_s: member.joined_s,
                     totals: used.unwrap_or_default().finish(name),
                 });
             }

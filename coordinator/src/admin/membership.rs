@@ -137,7 +137,7 @@ async fn revoke_node(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<
     admin.gatherer.read_before_removal(node).await;
     batches::give_to_coordinator(&admin, node).await;
     let owner = BatchOwner::Keyless(IngressId::Node(node));
-    let now_s = wall_s();
+    let now_s = admin.backend.replica.known().leases.departure_s(node, wall_s());
     batches::remove_owner(&admin, owner, Command::RevokeNode { node, now_s }).await
 }
 

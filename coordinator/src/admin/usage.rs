@@ -7,7 +7,9 @@ use pomona_admin::usage::{self as api, CurrentUsage};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::IngressId;
 use pomona_decide::ClusterState;
-use pomona_ledger::{FoundRequests, Month, RequestQuery, SeriesIndex, Steps, Summary, Totals, UsageSeries};
+use pomona_ledger::{
+    Fact, FoundRequests, Month, RequestQuery, SeriesIndex, Steps, Summary, Totals, UsageSeries,
+};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -165,10 +167,18 @@ async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {
             .filter_map(move |(model, there)| Some(((name.clone(), model.clone()), there.prices?)))
     });
     let prices = prices.collect();
+
+    let state = admin.backend.replica.known();
     // A full disk keeps these out of the ledger.
-    let facts = [facts(&admin.backend.replica.known()), admin.gatherer.own_losses()].concat();
+    let facts = [facts(&state), admin.gatherer.own_losses(), ended_leases(&state, wall_s())].concat();
     let summary = admin.peers.ledger().call(move |ledger| ledger.summary(month, facts, prices, wall_s()));
     summary.await.map_err(unavailable)
+}
+
+/// Without a leader, a node stays a member after its lease. Its rent has ended all the same.
+fn ended_leases(state: &ClusterState, now_s: u64) -> Vec<Fact> {
+    let ended = state.leases.of_nodes.iter().filter(|(_, lease)| lease.ends_s <= now_s);
+    ended.map(|(&id, lease)| Fact::Left { id, name: state.node_name(id), at_s: lease.ends_s }).collect()
 }
 
 #[cfg(test)]
@@ -185,5 +195,15 @@ mod tests {
             assert_eq!(cache.expires, Some(end));
             assert_eq!(cache.is_expired(began), lifetime_s == 0);
         }
+    }
+
+    #[test]
+    fn rent_ends_with_the_lease_and_not_before() {
+        let (mut state, node) = (ClusterState::default(), pomona_common::NodeId::from_bits(1));
+        state.leases.of_nodes.insert(node, pomona_decide::Lease::until(100, 10));
+
+        assert!(ended_leases(&state, 99).is_empty());
+        assert!(matches!(ended_leases(&state, 300)[..], [Fact::Left { at_s: 100, .. }]));
+        assert_eq!([99, 300].map(|now_s| state.leases.departure_s(node, now_s)), [99, 100]);
     }
 }

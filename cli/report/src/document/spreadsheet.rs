@@ -5,13 +5,14 @@ use std::io;
 use super::{Cell, Document, INCOMPLETE, printable};
 
 /// Columns that came after their table's release. Spreadsheets refer to columns by position, so these stand last.
-const LATER_COLUMNS: [&str; 6] = [
+const LATER_COLUMNS: [&str; 7] = [
     "total_elsewhere",
     "rent_per_million_tokens",
     "beside_window_ms",
     "beside_slots",
     "tok_s_p50",
     "total_tok_s",
+    "billed_hours",
 ];
 
 /// Beginnings of words that spreadsheets turn into dates and truth values.

@@ -98,6 +98,7 @@ fn is_unit_of(item: Item, unit: &str) -> bool {
     let spellings: &[&str] = match item {
         Item::Energy => &["kwh"],
         Item::Rent => &["h", "hr", "hour"],
+        Item::MinimumHours => &["h", "hr", "hour", "hours", "rental"],
         Item::Purchase => &["machine", "mini", "each", "piece", "pcs"],
         Item::Input | Item::CachedInput | Item::Output => {
             &["1m", "1mtokens", "mtok", "mtokens", "million", "milliontokens"]

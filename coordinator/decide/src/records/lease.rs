@@ -60,3 +60,10 @@ pub struct Leases {
     pub of_tokens: BTreeMap<TokenId, Lease>,
     pub of_nodes: BTreeMap<NodeId, Lease>,
 }
+
+impl Leases {
+    /// The time at which a node that is removed at `now_s` has left. Rent ends with the lease, also if no leader ran then.
+    pub fn departure_s(&self, node: NodeId, now_s: u64) -> u64 {
+        self.of_nodes.get(&node).map_or(now_s, |lease| lease.ends_s.min(now_s))
+    }
+}
