@@ -319,6 +319,8 @@ pub const ACTIVE_JOBS_OF_OWNER: usize = 8;
 pub const JOB_LINES_IN_FLIGHT: u32 = REQUESTS_OF_CLASS as u32 / 4 * 3;
 /// Bytes of those lines, about a million tokens. Parsed, rendered and tokenised they take several times as much.
 pub const JOB_BYTES_IN_FLIGHT: u64 = 4 * 1024 * 1024;
+/// So many bytes of an image count as one of those. That admits 16 photos of 3 MB.
+pub const JOB_IMAGE_WEIGHT_DIVISOR: u64 = 16;
 /// Finished lines of a job that wait for a commit. Their usage records are in memory, about 5 MB.
 pub const JOB_UNSEALED_LINES: u32 = 8192;
 /// Attempts at a line that loses its engine or stalls, as it may be the cause.

@@ -1,5 +1,6 @@
 //! Batch jobs finish while their submitter is gone, and coordinators and nodes are killed.
 
+pub(crate) mod large_lines;
 pub(crate) mod sizes;
 mod speed;
 

@@ -106,6 +106,7 @@ const IGNORED_SCENARIOS: &[(&str, Scenario, &str)] = &[
     ("update", update::run, LONG),
     ("batch_on_echo_nodes", batches::on_echo_nodes, LONG),
     ("batch_on_real_engines", batches::on_real_engines, LONG),
+    ("batch_large_lines", batches::large_lines::run, LONG),
     ("batch_sizes", batches::sizes::run, LONG),
 ];
 

@@ -2,8 +2,11 @@
 
 use std::io::{self, Read, Seek, SeekFrom};
 
-use crate::prefix;
+use pomona_common::limits;
+use serde_json::Value;
+
 use crate::request::RequestReader;
+use crate::{images, prefix};
 
 /// A request's *index* is its position among the requests of the input, from 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,6 +25,8 @@ pub struct Entry {
     pub offset: u64,
     /// Bytes of the body.
     pub length: u32,
+    /// The part of `length` that encodes images.
+    pub image_bytes: u32,
     /// Counted from 1, with blank lines.
     pub line: u32,
     /// Position in [`Index::models`].
@@ -39,20 +44,29 @@ impl Index {
             if known.is_none() {
                 models.push(request.model);
             }
+
+            let body = parse(request.body);
             // The body is a slice of the line.
             let within_line = request.body.as_ptr().addr() - line.bytes.as_ptr().addr();
             entries.push(Entry {
                 offset: line.offset + within_line as u64,
                 length: request.body.len() as u32,
+                image_bytes: images::encoded_bytes(&body) as u32,
                 line: line.number,
                 model,
             });
-            keys.push((model, prefix::block_hashes(request.body)));
+            keys.push((model, prefix::block_hashes(&body)));
         }
         let mut order: Vec<u32> = (0..entries.len() as u32).collect();
         order.sort_by_key(|index| &keys[*index as usize]);
         Ok(Self { entries, order, models })
     }
+}
+
+/// A body of too many values could take gigabytes to parse. As null, it loses its place in the order, and counts as text.
+fn parse(body: &str) -> Value {
+    let values = body.bytes().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
+    if values > limits::JSON_VALUES { Value::Null } else { serde_json::from_str(body).unwrap_or_default() }
 }
 
 impl Entry {

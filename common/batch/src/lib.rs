@@ -7,6 +7,7 @@
 
 mod anthropic;
 mod fault;
+mod images;
 mod index;
 mod json;
 mod lines;

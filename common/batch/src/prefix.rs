@@ -2,7 +2,6 @@
 
 use std::hash::{DefaultHasher, Hasher};
 
-use pomona_common::limits;
 use serde_json::Value;
 
 /// Members of any endpoint's body that make up the prompt, in the order of a chat template.
@@ -13,13 +12,7 @@ const BLOCK_BYTES: usize = 256;
 const ALIGNED_PARTS: usize = 4;
 
 /// Hashes a body's prompt, independent of the order of keys, of white space and of escapes.
-pub(crate) fn block_hashes(body: &str) -> Box<[u32]> {
-    // A body of so many values could take gigabytes to parse. It only loses its place in the order.
-    let values = body.bytes().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
-    if values > limits::JSON_VALUES {
-        return Box::default();
-    }
-    let body: Value = serde_json::from_str(body).unwrap_or_default();
+pub(crate) fn block_hashes(body: &Value) -> Box<[u32]> {
     let parts = PROMPT_MEMBERS.into_iter().flat_map(|name| match &body[name] {
         Value::Null => [].iter(),
         // A prompt of token ids is one part, and so are the tools.

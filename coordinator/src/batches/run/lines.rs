@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use pomona_api::{Backend, LineOptions, LineOutcome, LineResult, RetryCause};
 use pomona_batch::{Entry, Index};
 use pomona_clocks::settled_s;
-use pomona_common::{BatchId, ModelName};
+use pomona_common::{BatchId, ModelName, limits};
 use pomona_decide::{JobError, JobRecord, JobSpec};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
@@ -168,7 +168,7 @@ impl Lines {
             return false;
         };
         let entry = self.entries[line.index as usize];
-        let bytes = u64::from(entry.length) + self.response_bytes / RESPONSE_WEIGHT_DIVISOR;
+        let bytes = weight(entry, self.response_bytes);
         let model = pomona_api::find_model(&**backend, &self.models[line.model]);
         let model = model.ok().map(|(record, _)| record.name);
         let state = backend.replica.known();
@@ -379,6 +379,14 @@ impl Drop for Lines {
         self.context.with_shares(|shares| shares.remove(self.id));
         self.context.backend.job_waits.set(self.number, None);
     }
+}
+
+/// A line's part of the bytes in flight.
+fn weight(entry: Entry, response_bytes: u64) -> u64 {
+    let text_bytes = u64::from(entry.length.saturating_sub(entry.image_bytes));
+    text_bytes
+        + u64::from(entry.image_bytes) / limits::JOB_IMAGE_WEIGHT_DIVISOR
+        + response_bytes / RESPONSE_WEIGHT_DIVISOR
 }
 
 /// The message of an error in either dialect.

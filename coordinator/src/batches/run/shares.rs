@@ -78,16 +78,25 @@ impl Shares {
         self.jobs.remove(&id);
     }
 
-    /// The job that may start a line: of the owner with the fewest lines, the job with the fewest. Others wait while
-    /// its line does not fit in memory, so that long lines do not starve.
+    /// The job that may start a line: of the owner with the fewest lines, the job with the fewest. A job whose line does
+    /// not fit in memory is passed over if it has its part of that memory. Otherwise the others wait, so that it does
+    /// not starve.
     pub(super) fn next_job(&self) -> Option<BatchId> {
-        let waiting = self.jobs.iter().filter(|(_, share)| share.is_waiting);
-        let ranked = waiting.filter_map(|(id, share)| Some((self.rank(share)?, *id, share.demand.bytes)));
-        let (_, id, bytes) = ranked.min()?;
         let lines = self.lines(|_| true);
         let in_flight: u64 = self.jobs.values().map(|share| share.bytes).sum();
-        let fits = lines < limits::JOB_LINES_IN_FLIGHT && in_flight + bytes <= limits::JOB_BYTES_IN_FLIGHT;
-        (fits || lines == 0).then_some(id)
+        let fits =
+            |share: &Share| lines == 0 || in_flight + share.demand.bytes <= limits::JOB_BYTES_IN_FLIGHT;
+
+        let active = self.jobs.values().filter(|share| share.is_waiting || share.lines > 0).count() as u64;
+        let lacks_its_part = |share: &Share| {
+            share.lines == 0 || (share.bytes + share.demand.bytes) * active <= limits::JOB_BYTES_IN_FLIGHT
+        };
+
+        let waiting = self.jobs.iter().filter(|(_, share)| share.is_waiting);
+        let eligible = waiting.filter(|(_, share)| fits(share) || lacks_its_part(share));
+        let (_, id, does_fit) =
+            eligible.filter_map(|(id, share)| Some((self.rank(share)?, *id, fits(share)))).min()?;
+        (does_fit && lines < limits::JOB_LINES_IN_FLIGHT).then_some(id)
     }
 
     /// Sort key of a job; `None` if its window or its owner's limit is full.
@@ -190,5 +199,30 @@ mod tests {
             assert_eq!(fill(&mut shares, &demands), expected);
             shares.release(id(0), demands[0].bytes);
         }
+    }
+
+    #[test]
+    fn a_job_of_large_lines_gets_its_part_of_the_memory_from_smaller_ones() {
+        let (mut shares, mut demands) = (Shares::default(), [demand(1, 500), demand(2, 500)]);
+        demands[0].bytes = limits::JOB_BYTES_IN_FLIGHT / 64;
+        demands[1].bytes = limits::JOB_BYTES_IN_FLIGHT / 16;
+        assert_eq!(fill(&mut shares, &demands[..1]), [64]);
+        assert_eq!(fill(&mut shares, &demands), [0, 0]);
+
+        for _ in 0..64 {
+            shares.release(id(0), demands[0].bytes);
+            fill(&mut shares, &demands);
+        }
+        assert_eq!([0, 1].map(|job| shares.jobs[&id(job)].lines), [32, 8]);
+    }
+
+    #[test]
+    fn a_job_of_large_lines_leaves_the_other_slots_to_small_ones() {
+        let (mut shares, mut demands) = (Shares::default(), [demand(1, 90), demand(2, 90)]);
+        demands[0].bytes = limits::JOB_BYTES_IN_FLIGHT * 2 / 5;
+        assert_eq!(fill(&mut shares, &demands), [2, 88]);
+
+        shares.release(id(0), demands[0].bytes);
+        assert_eq!(fill(&mut shares, &demands), [1, 0]);
     }
 }
