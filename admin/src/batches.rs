@@ -8,7 +8,7 @@ use pomona_decide::{ClusterState, FilePurpose, JobRecord};
 use pomona_ledger::Tokens;
 use serde::{Deserialize, Serialize};
 
-use crate::{Access, Endpoint, Route};
+use crate::{Access, Endpoint, Route, shell_word};
 
 /// Batch jobs with their progress, machines and usage: unfinished ones first, then the newest.
 pub const LIST: Endpoint<(), Vec<ListedJob>> = Endpoint::get("/admin/v1/batches", Access::Operator);
@@ -51,7 +51,10 @@ impl BatchData {
         let files = state.batches.files.values();
         let uploads = files.filter(|file| file.purpose == FilePurpose::Batch && is_owner(file.owner));
         Self {
-            jobs: jobs.into_iter().map(|(id, job)| listed(state, *id, job, None)).collect::<Vec<_>>(),
+            jobs: jobs
+                .into_iter()
+                .map(|(id, job)| listed(state, *id, job, JobProgress::default()))
+                .collect::<Vec<_>>(),
             uploads: uploads.count(),
         }
     }
@@ -79,6 +82,15 @@ pub struct ListedJob {
     /// Why a running job is no faster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub speed_limit: Option<String>,
+    /// `None` while it has no rate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub estimated_end_s: Option<u64>,
+    /// What ends before the job does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end_warning: Option<String>,
+    /// Whether an unfinished job stays on `model`, whatever its lines' name for it means now.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_model: bool,
     /// Why it failed.
     pub error: Option<String>,
     pub created_s: u64,
@@ -105,22 +117,49 @@ pub struct JobMachine {
     pub lines: u32,
 }
 
-/// The response of [`LIST`].
-pub fn list(
-    state: &ClusterState,
-    waiting: impl Fn(&JobRecord) -> Option<String>,
-    speed_limit: impl Fn(&JobRecord) -> Option<String>,
-) -> Vec<ListedJob> {
-    let mut jobs = Vec::from_iter(&state.batches.jobs);
-    jobs.sort_by_key(|(_, job)| (job.status.has_ended(), Reverse(job.number)));
-    let describe = |(id, job): (&BatchId, &JobRecord)| ListedJob {
-        speed_limit: speed_limit(job),
-        ..listed(state, *id, job, waiting(job))
-    };
-    jobs.into_iter().map(describe).collect()
+/// A coordinator's observations of a job, as in [`ListedJob`].
+#[derive(Debug, Clone, Default)]
+pub struct JobProgress {
+    pub waiting: Option<String>,
+    pub speed_limit: Option<String>,
+    pub estimated_end_s: Option<u64>,
+    pub keeps_model: bool,
 }
 
-pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Option<String>) -> ListedJob {
+impl JobProgress {
+    /// Warns if the job's estimated end is after its expiry, or after the lease of a Mac that has worked on it.
+    pub fn end_warning(&self, state: &ClusterState, job: &JobRecord) -> Option<String> {
+        let end_s = self.estimated_end_s?;
+        let expiry = (end_s > job.spec.expires_s).then(|| {
+            "it expires before its end, and its remaining lines get no answers: add a Mac".to_owned()
+        });
+
+        let leases = state.leases.of_nodes.iter();
+        let ending = leases.filter(|(node, lease)| {
+            !lease.evicting && lease.ends_s < end_s && job.totals.lines_by_node.contains_key(*node)
+        });
+        let names: Vec<_> = ending.map(|(node, _)| state.node_name(*node)).collect();
+        let lease = names.first().map(|first| {
+            format!(
+                "it outlasts the lease of {}, and is slower from then on: an operator extends a lease with `pomona node \
+                 lease {} --hours N`",
+                names.join(" and "),
+                shell_word(first)
+            )
+        });
+
+        expiry.into_iter().chain(lease).reduce(|expiry, lease| format!("{expiry}; {lease}"))
+    }
+}
+
+/// The response of [`LIST`].
+pub fn list(state: &ClusterState, progress: impl Fn(&JobRecord) -> JobProgress) -> Vec<ListedJob> {
+    let mut jobs = Vec::from_iter(&state.batches.jobs);
+    jobs.sort_by_key(|(_, job)| (job.status.has_ended(), Reverse(job.number)));
+    jobs.into_iter().map(|(id, job)| listed(state, *id, job, progress(job))).collect()
+}
+
+pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, progress: JobProgress) -> ListedJob {
     let (spec, totals) = (&job.spec, &job.totals);
     let input = spec.input_file.and_then(|id| state.batches.files.get(&id));
     let input = spec.metadata.get(FILE_NAME_KEY).or(input.map(|file| &file.name));
@@ -136,8 +175,11 @@ pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Optio
         model: spec.model.clone(),
         input: input.cloned(),
         status: job.status.as_str().to_owned(),
-        waiting,
-        speed_limit: None,
+        end_warning: progress.end_warning(state, job),
+        waiting: progress.waiting,
+        speed_limit: progress.speed_limit,
+        estimated_end_s: progress.estimated_end_s,
+        keeps_model: progress.keeps_model,
         error,
         created_s: spec.created_s,
         expires_s: spec.expires_s,
@@ -157,7 +199,7 @@ pub fn listed(state: &ClusterState, id: BatchId, job: &JobRecord, waiting: Optio
     }
 }
 
-fn owner_name(state: &ClusterState, owner: BatchOwner) -> Option<String> {
+pub fn owner_name(state: &ClusterState, owner: BatchOwner) -> Option<String> {
     Some(match owner {
         BatchOwner::Key(key) => state.keys.keys.get(&key)?.name.clone(),
         BatchOwner::Keyless(IngressId::Node(node)) => state.node_name(node),
@@ -182,14 +224,17 @@ mod tests {
     use std::collections::BTreeMap;
 
     use pomona_common::{BatchDialect, BatchEndpoint, BlobDigest, BlobRef, ClusterId};
-    use pomona_decide::{BatchCommand, Command, JobError, JobSpec, NewJob, Reply, apply};
+    use pomona_decide::{BatchCommand, Command, JobError, JobSpec, Lease, NewJob, Reply, apply};
     use serde_json::json;
 
     use super::*;
 
-    #[test]
-    fn jobs_are_listed_with_names_and_without_unmeasured_values() {
-        let (laptop, mini, now_s) = (NodeId::from_bits(1), NodeId::from_bits(2), 5);
+    const LAPTOP: NodeId = NodeId::from_bits(1);
+    const MINI: NodeId = NodeId::from_bits(2);
+
+    /// A job that both machines have worked on, and one that has failed. Both expire at 90.
+    fn with_jobs() -> ClusterState {
+        let (laptop, mini, now_s) = (LAPTOP, MINI, 5);
         let admit = |id, name: &str| Command::AdmitNode { id, name: name.into(), now_s };
         let create = |number, input| {
             let spec = JobSpec {
@@ -217,13 +262,36 @@ mod tests {
             admit(mini, "mini"),
             create(1, Ok(input)),
             create(2, Err(vec![error])),
-            Command::RevokeNode { node: mini, now_s },
         ] {
             assert_eq!(apply(&mut state, &command), Reply::Done);
         }
         let totals = &mut state.batches.jobs.get_mut(&BatchId::from_bits(1)).unwrap().totals;
         totals.lines_by_node = [(laptop, 1), (mini, 3)].into();
-        let jobs = serde_json::to_value(list(&state, |_| None, |_| None)).unwrap();
+        state
+    }
+
+    #[test]
+    fn only_an_end_after_the_expiry_or_a_working_macs_lease_gets_a_warning() {
+        let mut state = with_jobs();
+        for node in [MINI, NodeId::from_bits(3)] {
+            state.leases.of_nodes.insert(node, Lease::until(60, 1));
+        }
+        let warning = |estimated_end_s| {
+            let progress = JobProgress { estimated_end_s, ..JobProgress::default() };
+            list(&state, |_| progress.clone()).remove(0).end_warning.unwrap_or_default()
+        };
+
+        assert_eq!([warning(None), warning(Some(60))], ["", ""]);
+        assert!(warning(Some(90)).starts_with("it outlasts the lease of mini, and is slower"));
+        assert!(warning(Some(91)).starts_with("it expires") && warning(Some(91)).contains("lease mini"));
+    }
+
+    #[test]
+    fn jobs_are_listed_with_names_and_without_unmeasured_values() {
+        let mut state = with_jobs();
+        assert_eq!(apply(&mut state, &Command::RevokeNode { node: MINI, now_s: 5 }), Reply::Done);
+
+        let jobs = serde_json::to_value(list(&state, |_| JobProgress::default())).unwrap();
         for (pointer, expected) in [
             ("/0/id", json!(format!("msgbatch_{:032x}", 1))),
             ("/0/input", json!("reviews.csv")),

@@ -1,6 +1,7 @@
 //! Commands for models: storing and choosing them, their settings, and their placement on nodes.
 
 pub(crate) mod advice;
+mod affected_jobs;
 pub(crate) mod aliases;
 mod built_in;
 mod client_names;

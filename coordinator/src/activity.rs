@@ -3,6 +3,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod flows;
+pub(crate) mod job_paces;
 pub(crate) mod job_waits;
 pub(crate) mod ledger;
 pub(crate) mod recent;

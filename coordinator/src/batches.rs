@@ -3,6 +3,7 @@
 
 pub(crate) mod blobs;
 mod http;
+pub(crate) mod kept_model;
 pub(crate) mod run;
 pub(crate) mod waiting;
 

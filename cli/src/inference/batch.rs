@@ -115,6 +115,7 @@ pub(crate) fn run(
                 tables::table(&job::LIST_HEADER, jobs.iter().map(Job::list_row).collect());
                 for Job { id, details, .. } in &jobs {
                     job::say_progress(id, details.waiting.as_deref(), details.speed_limit.as_deref());
+                    job::say_end(id, details.estimated_end_at, details.end_warning.as_deref());
                 }
             }
         },

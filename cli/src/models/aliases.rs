@@ -6,6 +6,7 @@ use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
 use crate::client::{admin, agreed};
+use crate::models::affected_jobs;
 use crate::models::client_names::Names;
 use crate::terminal::tables;
 
@@ -38,6 +39,7 @@ pub(crate) fn run(
     if let Some(warning) = before.warning_of_change(alias, model.as_ref()) {
         tables::inform(&format!("warning: {warning}"));
     }
+    affected_jobs::warn(config, None);
     Ok(())
 }
 

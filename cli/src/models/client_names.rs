@@ -10,6 +10,7 @@ use pomona_common::policy::alias::DEFAULT_ALIAS;
 use pomona_common::{Aliases, ModelName};
 
 use crate::client::admin;
+use crate::models::affected_jobs;
 use crate::terminal::tables;
 
 /// A warning is not worth a wait for a frozen coordinator.
@@ -29,6 +30,7 @@ pub(super) fn warn_of_removal(config: &Config, model: &ModelName) {
     for warning in Names::fetch(config).unwrap_or_default().warnings_of_removal(model) {
         tables::inform(&format!("warning: {warning}"));
     }
+    affected_jobs::warn(config, Some(model));
 }
 
 impl Names {

@@ -1,5 +1,6 @@
 //! Sizes, times and counts as text.
 
+use chrono::{DateTime, Local};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_report::document;
@@ -21,10 +22,24 @@ pub(crate) fn span(seconds: u64) -> String {
     }
 }
 
+/// A span that someone plans with. Whole hours would leave out up to a third of it.
+pub(crate) fn exact_span(seconds: u64) -> String {
+    match (seconds / 3600, seconds % 3600 / 60) {
+        (0 | 1, _) | (_, 0) => span(seconds),
+        (hours, minutes) => format!("{hours} h {minutes} min"),
+    }
+}
+
 /// How far a prefill is, as in `42 % of 13210 tokens, 35 s left`.
 pub(crate) fn prefill(progress: PrefillProgress) -> String {
     let left = progress.left_ms.map(|ms| format!(", {} left", span(ms.div_ceil(1000).into())));
     format!("{} % of {}{}", progress.percent(), counted(progress.tokens, "token"), left.unwrap_or_default())
+}
+
+/// A moment in seconds since 1970, by this machine's time zone.
+pub(crate) fn clock_time(at_s: u64) -> String {
+    let at = i64::try_from(at_s).ok().and_then(|at_s| DateTime::from_timestamp(at_s, 0));
+    or_dash(at.map(|at| at.with_timezone(&Local).format("%Y-%m-%d %H:%M")))
 }
 
 /// Time until a moment, which is given in seconds since 1970.

@@ -112,6 +112,9 @@ interface BatchJob {
   input: string | null;
   status: string;
   waiting: string | null;
+  /** Absent while it has no rate. */
+  estimated_end_s?: number;
+  end_warning?: string;
   error: string | null;
   created_s: number;
   expires_s: number;

@@ -78,7 +78,7 @@ pub use backend::stop_handle::{StopHandle, StopSignal, stop_pair};
 pub use backend::text_cache::TextCache;
 pub use backend::vision_lookup::sees;
 pub use backend::{Backend, GenerationStream, NO_CLOUD_FOR_VECTORS, Suspension};
-pub use batch::lines::{LineOutcome, LineResult, check_line, run_line, run_line_with};
+pub use batch::lines::{LineOutcome, LineResult, check_line, may_use_model, run_line, run_line_with};
 pub use batch::routes::{BatchCaller, batch_request, rented_endpoint};
 pub use endpoint::page::publish_own_node;
 pub use endpoint::router::router;

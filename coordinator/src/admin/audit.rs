@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use pomona_admin::AdminError;
 use pomona_admin::audit::{CHANGES, SPILLS};
+use pomona_admin::batches::JobProgress;
 use pomona_clocks::wall_s;
 use pomona_common::{KeyId, NodeId, TokenId, Versioned};
 use pomona_decide::{
@@ -117,7 +118,7 @@ fn describe_batch(state: &ClusterState, command: &BatchCommand) -> Description {
     if let BatchCommand::Cancel { job: id, .. } = command
         && let Some(job) = state.batches.jobs.get(id)
     {
-        let listed = pomona_admin::batches::listed(state, *id, job, None);
+        let listed = pomona_admin::batches::listed(state, *id, job, JobProgress::default());
         let detail = json!({ "owner": listed.owner, "has_key": listed.has_key });
         return ("batch.cancel", listed.id, text(&detail));
     }

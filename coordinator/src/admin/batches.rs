@@ -3,7 +3,7 @@
 use std::future::ready;
 
 use pomona_admin::Changed;
-use pomona_admin::batches::{self as api, BatchData, ListedJob, Removal};
+use pomona_admin::batches::{self as api, BatchData, JobProgress, ListedJob, Removal};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::IngressId;
 use pomona_common::{BatchId, BatchOwner, NodeId};
@@ -16,8 +16,7 @@ pub(super) fn routes() -> Routes {
     Routes::new()
         .add(&api::LIST, |admin: AdminCaller, [], ()| {
             let (backend, state) = (&admin.backend, admin.backend.replica.known());
-            let speed_limit = |job: &_| waiting::speed_limit(backend, &state, job);
-            ready(Ok(api::list(&state, |job| waiting::reason(backend, job), speed_limit)))
+            ready(Ok(api::list(&state, |job| waiting::progress(backend, &state, job))))
         })
         .add(&api::CANCEL, cancel)
 }
@@ -31,7 +30,7 @@ async fn cancel(admin: AdminCaller, [text]: [String; 1], (): ()) -> Result<Liste
     write(&admin, BatchCommand::Cancel { job, now_s: wall_s() }.into()).await?;
     let state = admin.backend.replica.known();
     let record = state.batches.jobs.get(&job).ok_or_else(unknown)?;
-    Ok(api::listed(&state, job, record, None))
+    Ok(api::listed(&state, job, record, JobProgress::default()))
 }
 
 /// Commits a command that deletes an owner's jobs, and names them.

@@ -73,6 +73,7 @@ pub(crate) fn start(
         tokio::select! {
             () = follow_leadership => {}
             () = observe(&backend, &members) => {}
+            () = measure_paces(&backend) => {}
             () = share_waits(&backend, &peers) => {}
             () = prune(replica) => {}
             () = stop.cancelled() => {}
@@ -124,6 +125,19 @@ async fn observe(backend: &CoordinatorBackend, members: &Mutex<Members>) {
     loop {
         members.lock().observe(&backend.replica.known(), &backend.sessions);
         sleep(OBSERVE_INTERVAL).await;
+    }
+}
+
+/// Follows the state instead of polling it, because the time of each commit enters a job's rate.
+async fn measure_paces(backend: &CoordinatorBackend) {
+    let mut changes = backend.replica.state();
+    loop {
+        let state = changes.borrow_and_update().clone();
+        backend.job_paces.observe(state.batches.jobs.values());
+
+        if changes.changed().await.is_err() {
+            return std::future::pending().await;
+        }
     }
 }
 

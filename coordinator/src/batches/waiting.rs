@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use pomona_admin::batches::JobProgress;
 use pomona_api::{Backend, Reported};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
@@ -10,6 +11,7 @@ use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{Audience, KeyId, ModelName, NodeId, Pools};
 use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals, RequestScope, planner};
 
+use super::kept_model::kept_model;
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::inventory::{inventory, signals};
 
@@ -20,7 +22,7 @@ const NOTABLE_QUOTA_PERCENT: u64 = 95;
 const MAX_NAMED_MACHINES: usize = 3;
 
 /// `None` if the job runs or has ended.
-pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<String> {
+fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<String> {
     if job.status.has_ended() {
         return None;
     }
@@ -28,7 +30,25 @@ pub(crate) fn reason(backend: &CoordinatorBackend, job: &JobRecord) -> Option<St
         return Some("the coordinators have no leader: see `pomona coordinator list`".to_owned());
     }
     let noted = backend.job_waits.get(job.number);
-    noted.or_else(|| evident_reason(backend, job))
+
+    // Lines that name an alias go on after their job's model was removed.
+    let has_rate = backend.job_paces.time_left(job).is_some();
+    let runs_on_another_model =
+        has_rate && kept_model(backend, &job.spec).is_none() && job.spec.model.is_some();
+    noted.or_else(|| evident_reason(backend, job).filter(|_| !runs_on_another_model))
+}
+
+/// Everything about a job that the replicated state does not tell.
+pub(crate) fn progress(backend: &CoordinatorBackend, state: &ClusterState, job: &JobRecord) -> JobProgress {
+    let waiting = reason(backend, job);
+    let time_left = backend.job_paces.time_left(job).filter(|_| waiting.is_none());
+
+    JobProgress {
+        waiting,
+        speed_limit: speed_limit(backend, state, job),
+        estimated_end_s: time_left.map(|left| wall_s().saturating_add(left.as_secs())),
+        keeps_model: !job.status.has_ended() && kept_model(backend, &job.spec).is_some(),
+    }
 }
 
 /// The reason that the state and the nodes' reports show, without sending a line.
@@ -77,11 +97,7 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
 }
 
 /// Why a running job is no faster.
-pub(crate) fn speed_limit(
-    backend: &CoordinatorBackend,
-    state: &ClusterState,
-    job: &JobRecord,
-) -> Option<String> {
+fn speed_limit(backend: &CoordinatorBackend, state: &ClusterState, job: &JobRecord) -> Option<String> {
     if job.status != JobStatus::InProgress {
         return None;
     }

@@ -27,6 +27,7 @@ use pomona_raft::Replica;
 use pomona_text::ModelText;
 use tracing::Instrument;
 
+use crate::activity::job_paces::JobPaces;
 use crate::activity::job_waits::JobWaits;
 use crate::coordinators::duplicate_refusal::DuplicateRefusal;
 use crate::coordinators::removal::OwnRemoval;
@@ -46,6 +47,7 @@ pub(crate) struct CoordinatorBackend {
     /// The handlers of the Batch and Files APIs.
     pub(crate) batch_routes: RouterSlot,
     pub(crate) job_waits: JobWaits,
+    pub(crate) job_paces: JobPaces,
     pub(crate) replica: Replica,
     pub(crate) removal: OwnRemoval,
     pub(crate) duplicate_refusal: DuplicateRefusal,
@@ -75,6 +77,7 @@ impl CoordinatorBackend {
             admin: AdminService::default(),
             batch_routes: RouterSlot::default(),
             job_waits: JobWaits::default(),
+            job_paces: JobPaces::default(),
             dispatcher: Dispatcher::new(
                 replica.clone(),
                 sessions.clone(),

@@ -160,12 +160,28 @@ def gates_chart_their_readings_against_the_limit(operator: Page) -> None:
     page.close()
 
 
+def check_end_in_overview(page: Page, name: str) -> None:
+    row = show(page, "Overview").get_by_role("row", name=name)
+    expect(row).to_contain_text("of 10,000")
+
+    def late(route: Route) -> None:
+        end = {"estimated_end_s": int(time.time()) + 9000, "end_warning": "it outlasts the lease of <img src=x>"}
+        route.fulfill(json=[job | end for job in route.fetch().json()])
+
+    page.route("**/admin/batches", late)
+    expect(row).to_contain_text(re.compile(r"In about 2 h \d+ min, at .*lease of <img src=x>"))
+    audit(page)
+    page.unroute_all(behavior="wait")
+
+
 def a_running_job_is_cancelled(page: Page) -> None:
     """Needs a cluster without jobs."""
     view = section(page, "Jobs")
     expect(view).to_contain_text("No job yet")
     # Each line ends soon, and the job outlasts the test.
     job = submit_job(page, "summaries.jsonl", lines=10_000, tokens=100)
+    check_end_in_overview(page, "summaries.jsonl")
+
     row = show(page, "Activity").get_by_role("row", name="summaries.jsonl")
     expect(row).to_contain_text("in progress")
     expect(row.get_by_role("cell").nth(2)).to_contain_text(re.compile(r"^[1-9][\d,]* of 10,000"))

@@ -5,7 +5,7 @@ use pomona_admin::batches::{self as api, ListedJob};
 use pomona_cluster_config::Config;
 use pomona_report::document::printable;
 
-use super::job::say_progress;
+use super::job::{say_end, say_progress};
 use crate::client::admin;
 use crate::client::endpoint::Endpoint;
 use crate::terminal::format::{ago, or_dash};
@@ -28,6 +28,7 @@ pub(super) fn list(config: &Config, endpoint: &Endpoint, json: bool) -> anyhow::
         tables::table(&HEADER, listed.value.iter().map(row).collect());
         for job in &listed.value {
             say_progress(&job.id, job.waiting.as_deref(), job.speed_limit.as_deref());
+            say_end(&job.id, job.estimated_end_s, job.end_warning.as_deref());
         }
     }
     Ok(())

@@ -2,13 +2,14 @@
 
 use anyhow::{Context, bail};
 use pomona_admin::batches::FILE_NAME_KEY;
+use pomona_clocks::wall_s;
 use pomona_common::NodeId;
 use pomona_report::document::printable;
 use pomona_report::prices::PriceList;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::terminal::format::{ago, counted, or_dash};
+use crate::terminal::format::{ago, clock_time, counted, exact_span, or_dash};
 use crate::terminal::tables;
 
 pub(super) const LIST_HEADER: [&str; 6] = ["ID", "FILE", "STATUS", "DONE", "FAILED", "AGE"];
@@ -19,6 +20,17 @@ pub(super) fn say_progress(id: &str, waiting: Option<&str>, speed_limit: Option<
         (Some(why), _) => tables::say(&format!("{id} waits: {}", printable(why))),
         (None, Some(limit)) => tables::say(&format!("{id} runs: {}", printable(limit))),
         (None, None) => {}
+    }
+}
+
+/// Prints when a running job will end, and what ends before that.
+pub(super) fn say_end(id: &str, estimated_end_s: Option<u64>, warning: Option<&str>) {
+    if let Some(end_s) = estimated_end_s {
+        let left = exact_span(end_s.saturating_sub(wall_s()));
+        tables::say(&format!("{id} ends in about {left}, at {}", clock_time(end_s)));
+    }
+    if let Some(warning) = warning {
+        tables::say(&format!("warning: {id}: {}", printable(warning)));
     }
 }
 
@@ -57,6 +69,9 @@ pub(super) struct Details {
     pub(super) waiting: Option<String>,
     /// Absent from coordinators before 0.8.0.
     pub(super) speed_limit: Option<String>,
+    /// Absent while the job has no rate, and from coordinators before 0.9.0.
+    pub(super) estimated_end_at: Option<u64>,
+    pub(super) end_warning: Option<String>,
     copies_warning: Option<String>,
     /// The nodes that could take its lines now. Absent for several models, and from coordinators before 0.7.0.
     pub(super) eligible_nodes: Option<Vec<NodeId>>,

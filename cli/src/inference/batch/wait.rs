@@ -7,7 +7,7 @@ use pomona_report::document::printable;
 
 use super::job::Job;
 use crate::client::endpoint::batches::BatchClient;
-use crate::terminal::format::span;
+use crate::terminal::format::exact_span;
 use crate::terminal::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,9 +21,14 @@ pub(super) fn until_ended(
     progress: &Progress,
 ) -> anyhow::Result<Job> {
     let bar = progress.labelled_steps(job.request_counts.total);
-    let (mut pace, mut printed_at) = (Pace::default(), None::<Instant>);
+    let (mut printed_at, mut has_warned) = (None::<Instant>, false);
     while !job.has_ended() {
-        let left_s = pace.seconds_left(job.done(), job.request_counts.total, wall_s());
+        if let Some(warning) = job.details.end_warning.as_ref().filter(|_| !has_warned) {
+            progress.inform(&format!("warning: job {}: {}", job.id, printable(warning)));
+            has_warned = true;
+        }
+
+        let left_s = job.details.estimated_end_at.map(|end_s| end_s.saturating_sub(wall_s()));
         let text = describe(&job, left_s);
         if bar.is_hidden() && printed_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL) {
             progress.inform(&text);
@@ -43,7 +48,7 @@ fn describe(job: &Job, left_s: Option<u64>) -> String {
     let state = match &job.details.waiting {
         _ if job.status != "in_progress" => Some(job.status.clone()),
         Some(reason) => Some(format!("waiting: {}", printable(reason))),
-        None => left_s.map(|seconds| format!("{} left", span(seconds))),
+        None => left_s.map(|seconds| format!("{} left", exact_span(seconds))),
     };
     let parts = [
         Some(format!("{} of {} rows", job.done(), counts.total)),
@@ -51,35 +56,4 @@ fn describe(job: &Job, left_s: Option<u64>) -> String {
         state,
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
-}
-
-/// Measures from the first finished rows, because a job may wait long for its model.
-#[derive(Default)]
-struct Pace {
-    /// Rows and time. The wall clock counts a laptop's sleep, in which the job goes on.
-    first: Option<(u64, u64)>,
-}
-
-impl Pace {
-    fn seconds_left(&mut self, done: u64, total: u64, now_s: u64) -> Option<u64> {
-        if done == 0 {
-            return None;
-        }
-        let (first_done, first_s) = *self.first.get_or_insert((done, now_s));
-        let work = total.saturating_sub(done).saturating_mul(now_s.saturating_sub(first_s));
-        work.checked_div(done.saturating_sub(first_done))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn time_left_ignores_the_wait_for_the_first_rows() {
-        let mut pace = Pace::default();
-        let left = [(0, 0), (10, 600), (10, 605), (30, 610), (90, 640), (5, 641)]
-            .map(|(done, now_s)| pace.seconds_left(done, 100, now_s));
-        assert_eq!(left, [None, None, None, Some(35), Some(5), None]);
-    }
 }

@@ -4,6 +4,7 @@ import { state } from "../state.js";
 import { copyable, hint, panel } from "../widgets.js";
 import { connect } from "./connect.js";
 import { attention } from "./overview/attention.js";
+import { jobs } from "./overview/jobs.js";
 import { map } from "./overview/map.js";
 import { today } from "./overview/today.js";
 
@@ -18,6 +19,7 @@ export const overview = {
       seesCluster && !state.problem && nextStep(endpoint),
       hasMacs && attention(),
       hasMacs && map(endpoint.now_s),
+      hasMacs && jobs(endpoint.now_s),
       hasMacs && today(endpoint.now_s),
       connect(endpoint),
       !endpoint.is_operator &&

@@ -269,6 +269,12 @@ impl Caller {
         self.line.clone()
     }
 
+    /// The name of the model to look up for a request, which a line's job may have fixed.
+    pub(crate) fn model_name(&self, requested: &str) -> String {
+        let of_job = self.line.as_ref().and_then(LineSink::model);
+        of_job.map_or_else(|| requested.to_owned(), |model| model.to_string())
+    }
+
     pub(crate) fn is_line(&self) -> bool {
         self.line.is_some()
     }

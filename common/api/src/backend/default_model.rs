@@ -58,6 +58,7 @@ pub(crate) fn find_model_for<B: Backend>(
     caller: &Caller,
     name: &str,
 ) -> Result<(ModelRecord, Option<Class>), Failure> {
+    let name: &str = &caller.model_name(name);
     let found = find_model(backend, name);
     let (plain, class) = split_alias(name).map_or((name, None), |(plain, class)| (plain, Some(class)));
     let needs_choice = match &found {

@@ -83,6 +83,12 @@ pub fn check_line<B: Backend>(
     check().map_err(|refusal| ErrorReply::from(&refusal))
 }
 
+/// Whether a model of exactly this name exists, and the key may use it.
+pub fn may_use_model<B: Backend>(backend: &B, key: Option<KeyId>, model: &ModelName) -> bool {
+    let is_allowed = |owner| with_aliased_models(backend, owner).may_ask(model).is_ok();
+    backend.model(model.as_str()).is_some() && backend.access().owner(key).is_ok_and(is_allowed)
+}
+
 fn requested_model(protocol: Protocol, body: &[u8]) -> Result<(String, ModelTask), Failure> {
     check_size(body)?;
     if protocol == Protocol::Embeddings {

@@ -154,7 +154,7 @@ async fn answer<B: Backend>(
     if request.is_model_implied {
         request.completion.model = rerank::implied_model(&**backend, call.caller)?;
     }
-    let (model, alias) = find_model(&**backend, &request.completion.model)?;
+    let (model, alias) = find_model(&**backend, &call.caller.model_name(&request.completion.model))?;
     if model.digests.is_adopted() {
         let outcome = Box::pin(forward(backend, call, (request, body_bytes, lease), labels)).await?;
         return Ok((write(writer, outcome, labels).await?, None));

@@ -24,16 +24,19 @@ fn lookup<'a>(call: &Call, state: &'a ClusterState, text: &str) -> Result<(Batch
 }
 
 fn render(call: &Call, state: &ClusterState, id: BatchId, job: &JobRecord) -> Value {
-    let waiting = waiting::reason(&call.service.backend, job);
+    let progress = waiting::progress(&call.service.backend, state, job);
     // The SDKs join a path to their own base URL, which is right behind any proxy.
     let is_sdk = call.headers.contains_key(RETRY_COUNT_HEADER);
     let base_url = if is_sdk { "" } else { call.base_url.as_str() };
-    let mut object = objects::job(id, job, base_url, objects::details(state, job, waiting.as_deref()));
+    let mut object =
+        objects::job(id, job, base_url, objects::details(state, job, progress.waiting.as_deref()));
     call.service.blobs.copies_of_job(state, job).add_to(&mut object);
     if !job.status.has_ended() {
         object["pomona"]["eligible_nodes"] =
             serde_json::json!(waiting::eligible_nodes(&call.service.backend, state, job));
-        object["pomona"]["speed_limit"] = json!(waiting::speed_limit(&call.service.backend, state, job));
+        object["pomona"]["speed_limit"] = json!(progress.speed_limit);
+        object["pomona"]["estimated_end_at"] = json!(progress.estimated_end_s);
+        object["pomona"]["end_warning"] = json!(progress.end_warning(state, job));
     }
     object
 }

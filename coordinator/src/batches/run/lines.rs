@@ -25,6 +25,7 @@ use super::recorder::Recorder;
 use super::schedule::{due_outcome, job_error};
 use super::stall::{self, Signs};
 use super::window;
+use crate::batches::kept_model::kept_model;
 use crate::batches::waiting;
 use crate::dispatch::REPLICA_TIMEOUT;
 
@@ -169,7 +170,8 @@ impl Lines {
         };
         let entry = self.entries[line.index as usize];
         let bytes = weight(entry, self.response_bytes);
-        let model = pomona_api::find_model(&**backend, &self.models[line.model]);
+        let model_name = self.model_name(line.model);
+        let model = pomona_api::find_model(&**backend, &model_name);
         let model = model.ok().map(|(record, _)| record.name);
         let state = backend.replica.known();
         let demand = window::demand(&state, &backend.sessions, self.spec.owner, model, bytes);
@@ -188,7 +190,6 @@ impl Lines {
         let is_steered = !options.excluded.is_empty();
         self.progress.insert(line.index, options.progress.clone());
         let has_started = options.has_started.clone();
-        let model_name = self.models[line.model].clone();
         let (context, spec, input) = (self.context.clone(), self.spec.clone(), self.input.clone());
         self.running.spawn(async move {
             let body = spawn_blocking(move || entry.read_body(&mut *input.lock())).await??;
@@ -200,7 +201,7 @@ impl Lines {
 
     /// Keeps a line away from the nodes that are known to be too small for it.
     fn options(&self, line: Line) -> LineOptions {
-        let mut options = LineOptions::default();
+        let mut options = LineOptions { model: self.kept_model(), ..LineOptions::default() };
         if line.min_context > 0
             && let Some((_, room)) = self.room(line.model)
         {
@@ -317,9 +318,18 @@ impl Lines {
         }
     }
 
+    fn kept_model(&self) -> Option<ModelName> {
+        kept_model(&self.context.backend, &self.spec)
+    }
+
+    /// The name under which one of the job's models is looked up now.
+    fn model_name(&self, model: usize) -> String {
+        self.kept_model().map_or_else(|| self.models[model].clone(), |kept| kept.to_string())
+    }
+
     /// One of the job's models with its contexts; `None` while it does not exist.
     fn room(&self, model: usize) -> Option<(ModelName, Room)> {
-        let (record, _) = pomona_api::find_model(&*self.context.backend, &self.models[model]).ok()?;
+        let (record, _) = pomona_api::find_model(&*self.context.backend, &self.model_name(model)).ok()?;
         let room = self.context.room(self.spec.owner, &record);
         Some((record.name, room))
     }

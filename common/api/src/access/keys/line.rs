@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use pomona_clocks::wall_s;
-use pomona_common::NodeId;
 use pomona_common::policy::spending::Spent;
+use pomona_common::{ModelName, NodeId};
 use pomona_keys::DeferredUsage;
 
 use super::Access;
@@ -44,6 +44,8 @@ impl Drop for PendingCharge {
 /// Settings of one attempt at a line.
 #[derive(Debug, Clone, Default)]
 pub struct LineOptions {
+    /// Takes the place of the name in its body.
+    pub model: Option<ModelName>,
     /// Nodes that would cut its answer.
     pub excluded: Vec<NodeId>,
     /// The node on the machine that submitted its job, if that is known.
@@ -73,6 +75,10 @@ impl LineSink {
 
     pub(crate) fn excluded(&self) -> Vec<NodeId> {
         self.0.lock().options.excluded.clone()
+    }
+
+    pub(crate) fn model(&self) -> Option<ModelName> {
+        self.0.lock().options.model.clone()
     }
 
     pub(crate) fn origin(&self) -> Option<NodeId> {

@@ -69,6 +69,7 @@ const FILES: &[(&str, &str)] = &[
     embed!("views/overview.css"),
     embed!("views/overview.js"),
     embed!("views/overview/attention.js"),
+    embed!("views/overview/jobs.js"),
     embed!("views/overview/layout.js"),
     embed!("views/overview/map.js"),
     embed!("views/overview/today.js"),
