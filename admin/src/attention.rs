@@ -1,4 +1,4 @@
-//! What needs an operator's attention, with its remedy. Pure. `pomona doctor` and `status` share these rules.
+//! What needs an operator's attention, with its remedy. Pure. `pomona doctor`, `status` and the dashboard show this list.
 
 pub mod clocks;
 pub mod cluster;
@@ -7,12 +7,12 @@ pub mod replicas;
 #[cfg(test)]
 mod tests;
 
-use pomona_common::NodeId;
 use pomona_decide::gates::Ticket;
 use serde::{Deserialize, Serialize};
 
 use crate::gates::OpenGate;
 use crate::network_check::Denial;
+pub use crate::problem::{Item, Severity, Topic};
 use crate::status::Status;
 use crate::{Access, Endpoint, Route};
 
@@ -30,25 +30,6 @@ pub struct Attention {
     pub items: Vec<Item>,
 }
 
-/// A problem. Commands in its texts are in backticks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Item {
-    pub severity: Severity,
-    /// `None` unless it concerns one node.
-    pub node: Option<NodeId>,
-    pub problem: String,
-    pub remedy: String,
-}
-
-/// Ordered with the worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Something does not work.
-    Bad,
-    Warn,
-}
-
 /// Inputs of [`Attention::of`].
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
@@ -58,47 +39,59 @@ pub struct Facts<'a> {
     pub certificate_expires_s: Option<u64>,
     /// The local network that the answering coordinator may not send to.
     pub denial: Option<&'a Denial>,
+    /// The limits of job storage that are nearly reached.
+    pub filling_storage: &'a [FillingStorage],
     pub now_s: u64,
 }
 
-impl Item {
-    fn new(severity: Severity, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { severity, node: None, problem: problem.into(), remedy: remedy.into() }
-    }
+/// A limit of job storage that is nearly reached.
+#[derive(Debug, Clone)]
+pub struct FillingStorage {
+    /// The name of a key or a machine; `None` for the cluster's limit.
+    pub owner: Option<String>,
+    /// Such as "900 of 1024 files".
+    pub usage: String,
+}
 
-    fn on(mut self, node: NodeId) -> Self {
-        self.node = Some(node);
-        self
-    }
+fn about(topic: Topic, items: impl IntoIterator<Item = Item>) -> impl Iterator<Item = Item> {
+    items.into_iter().map(move |item| Item { topic, ..item })
 }
 
 impl Attention {
     pub fn of(facts: Facts<'_>) -> Self {
         let Facts { status, now_s, .. } = facts;
-        let mut items = Vec::from_iter(facts.denial.map(|denial| machines::of_denial(denial, status)));
-        items.extend(cluster::coordinators(status));
-        items.extend(cluster::not_ready(status));
-        items.extend(cluster::last_copies(status));
-        items.extend(cluster::busiest_caller(status));
-        items.extend(clocks::wrong(status));
+        let denial = facts.denial.map(|denial| machines::of_denial(denial, status));
+        let mut items: Vec<_> = about(Topic::Network, denial).collect();
+        items.extend(about(Topic::Coordinators, cluster::coordinators(status)));
+        items.extend(about(Topic::Models, cluster::not_ready(status)));
+        items.extend(about(Topic::Models, cluster::last_copies(status)));
+        items.extend(about(Topic::Callers, cluster::busiest_caller(status)));
+        items.extend(about(Topic::Clocks, clocks::wrong(status)));
+        items.extend(about(Topic::JobStorage, facts.filling_storage.iter().map(cluster::of_storage)));
 
         let open = facts.tickets.iter().filter(|ticket| !ticket.closed);
         for node in &status.nodes {
-            items.extend(machines::of_node(node, now_s));
+            let of_node = about(Topic::NodeState, machines::of_state(node))
+                .chain(about(Topic::Lease, machines::of_lease(node, now_s)))
+                .chain(about(Topic::Disk, machines::of_disk(node)))
+                .chain(about(Topic::Gpu, machines::of_gpu(node)));
+            items.extend(of_node.map(|item| item.on(node.id)));
+
             // A ticket says more than its gate.
             let lacks_ticket = |gate: &&OpenGate| {
                 open.clone().all(|ticket| {
                     ticket.node != gate.node || ticket.subject != (gate.gate, gate.model.clone())
                 })
             };
-            items.extend(
-                node.gates.iter().filter(lacks_ticket).filter_map(|gate| machines::of_gate(&node.name, gate)),
-            );
+            let gates = node.gates.iter().filter(lacks_ticket);
+            items.extend(about(Topic::Gate, gates.filter_map(|gate| machines::of_gate(&node.name, gate))));
         }
-        items.extend(open.map(|ticket| machines::of_ticket(ticket, status)));
-        let expires_s = facts.certificate_expires_s;
-        items.extend(expires_s.and_then(|expires_s| machines::of_certificate(expires_s, now_s)));
-        items.extend(cluster::mixed_versions(status));
+
+        let certificate = facts.certificate_expires_s.and_then(|at_s| machines::of_certificate(at_s, now_s));
+        items.extend(about(Topic::Ticket, open.map(|ticket| machines::of_ticket(ticket, status))));
+        items.extend(about(Topic::Certificate, certificate));
+        items.extend(about(Topic::Versions, cluster::mixed_versions(status)));
+
         items.sort_by_key(|item| item.severity);
         if items.len() > MAX_ITEMS {
             let rest = items.split_off(MAX_ITEMS - 1);

@@ -26,6 +26,7 @@ pub mod offload;
 pub mod operators;
 pub mod overview;
 pub mod placement;
+mod problem;
 pub mod readiness;
 pub mod sampling;
 pub mod slo;

@@ -21,6 +21,7 @@ use crate::coordinators::CoordinatorStatus;
 use crate::gates::OpenGate;
 use crate::node_state::{NodeState, Reason, Stalled, StateInputs, node_state};
 use crate::placement::LastCopy;
+use crate::problem::{Item, Topic};
 use crate::readiness::UnavailableModel;
 use crate::{Access, Endpoint, Route};
 
@@ -75,6 +76,9 @@ pub struct Status {
     /// Only from a leader with a quorum.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes_ahead: Vec<NodeAhead>,
+    /// The problems with their remedies, the worst first. Coordinators before 0.9.0 send none here.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub attention: Vec<Item>,
 }
 
 /// A node of the team that has its API keys from a later state than the leader's, and so ignores the leader's.
@@ -257,6 +261,8 @@ impl Status {
             reasons.for_each(String::clear);
             node.derive_state();
         }
+        let mut attention = self.attention;
+        attention.retain(|item| item.topic == Topic::Lease && item.node == Some(id));
         let mut wrong_clocks = self.wrong_clocks;
         wrong_clocks.retain(|clock| matches!(clock, WrongClock::Differs { node, .. } if *node == id));
         let models = self.models.into_iter().filter_map(|model| {
@@ -285,6 +291,7 @@ impl Status {
             team: None,
             length_refusals: LengthRefusals::default(),
             wrong_clocks,
+            attention,
             removed_but_running: BTreeMap::new(),
             full_ledger: None,
             filling_ledger: None,

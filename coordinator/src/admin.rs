@@ -3,7 +3,6 @@
 
 mod acceptance;
 mod aliases;
-mod attention;
 pub(crate) mod audit;
 mod backup;
 mod batches;
@@ -87,7 +86,6 @@ fn routes() -> Routes {
         .add(&PING, |_, [], ()| async { Ok(Empty {}) })
         .merge(acceptance::routes())
         .merge(aliases::routes())
-        .merge(attention::routes())
         .merge(audit::routes())
         .merge(backup::routes())
         .merge(batches::routes())

@@ -6,6 +6,7 @@ mod failover;
 mod losses;
 mod one_copy;
 mod owners;
+mod peak;
 mod unequal_macs;
 mod versions;
 

@@ -7,6 +7,7 @@ mod copied_macs;
 mod copies;
 mod former_coordinators;
 mod inventory;
+mod job_storage;
 mod local_network;
 mod lost_state;
 mod machine;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use pomona_common::limits::COORDINATOR_ROUND_TRIP_MS;
 use pomona_common::{MachineRole, ModelName};
 
-use super::Item;
 use super::Severity::{Bad, Warn};
 use super::replicas::{QUIET_BEHIND_S, differing_replicas, nodes_ahead, own_duplicate, waiting_coordinators};
+use super::{FillingStorage, Item};
 use crate::coordinators::{CoordinatorStatus, has_quorum};
 use crate::placement::LastCopy;
 use crate::readiness::{UnavailableModel, has_failed};
@@ -78,6 +78,15 @@ pub fn full_ledger(status: &Status) -> Option<Item> {
         format!("the ledger of coordinator {} {state}", status.raft.number),
         format!("move the folders of old months out of {folder}, and likewise on the other coordinators"),
     ))
+}
+
+pub(super) fn of_storage(FillingStorage { owner, usage }: &FillingStorage) -> Item {
+    let owner = owner.as_deref().unwrap_or("the cluster");
+    Item::new(
+        Warn,
+        format!("the job storage of {owner} is nearly full ({usage}), and a full one refuses new jobs"),
+        "the jobs' owners run `pomona batch delete ID` for ended ones; `pomona batch list --all` names them",
+    )
 }
 
 /// The caller with the most requests, while some are refused for lack of slots.

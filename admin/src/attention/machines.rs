@@ -35,11 +35,6 @@ pub fn low_disk(free_bytes: u64) -> Option<(Severity, &'static str)> {
     }
 }
 
-pub(super) fn of_node(node: &NodeStatus, now_s: u64) -> impl Iterator<Item = Item> {
-    let items = [of_state(node), of_lease(node, now_s), of_disk(node)];
-    items.into_iter().flatten().chain(of_gpu(node)).map(move |item| item.on(node.id))
-}
-
 /// The limits that a node has set itself after failures of its GPU.
 pub fn of_gpu(node: &NodeStatus) -> impl Iterator<Item = Item> {
     node.gpu_limits.clauses().map(|clause| {
@@ -96,7 +91,7 @@ pub fn of_state(node: &NodeStatus) -> Option<Item> {
     }
 }
 
-fn of_lease(node: &NodeStatus, now_s: u64) -> Option<Item> {
+pub(super) fn of_lease(node: &NodeStatus, now_s: u64) -> Option<Item> {
     let lease = node.lease.filter(|lease| !lease.evicting)?;
     let (name, left_s) = (&node.name, lease.ends_s.saturating_sub(now_s));
     (1..=LEASE_NOTICE_S).contains(&left_s).then(|| {
@@ -108,7 +103,7 @@ fn of_lease(node: &NodeStatus, now_s: u64) -> Option<Item> {
     })
 }
 
-fn of_disk(node: &NodeStatus) -> Option<Item> {
+pub(super) fn of_disk(node: &NodeStatus) -> Option<Item> {
     let free_bytes = node.disk_free_bytes?;
     let (severity, remedy) = low_disk(free_bytes)?;
     let gib = free_bytes as f64 / (1u64 << 30) as f64;

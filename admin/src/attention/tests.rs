@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
-use pomona_common::MachineRole;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::{MachineRole, NodeId};
 use pomona_decide::{Availability, Lease, Presence};
 use serde_json::json;
 
@@ -49,13 +49,20 @@ fn healthy() -> Status {
 }
 
 fn facts(status: &Status) -> Facts<'_> {
-    Facts { status, tickets: &[], certificate_expires_s: None, denial: None, now_s: NOW_S }
+    Facts {
+        status,
+        tickets: &[],
+        certificate_expires_s: None,
+        denial: None,
+        filling_storage: &[],
+        now_s: NOW_S,
+    }
 }
 
 fn items_after(change: impl FnOnce(&mut Status)) -> Vec<Item> {
     let mut status = healthy();
     change(&mut status);
-    Attention::of(facts(&status)).items
+    about(Topic::Other, Attention::of(facts(&status)).items).collect()
 }
 
 fn items_of_node(change: impl FnOnce(&mut NodeStatus)) -> Vec<Item> {
@@ -235,7 +242,7 @@ fn only_open_tickets_are_listed() {
         "ticket 7 on mini is open: 2 kills",
         "add a Mac; `pomona gates close 7` closes the ticket",
     );
-    assert_eq!(attention.items, [expected.on(MINI)]);
+    assert_eq!(attention.items, [Item { topic: Topic::Ticket, ..expected.on(MINI) }]);
 }
 
 #[test]
@@ -285,8 +292,14 @@ fn every_tripped_gate_with_an_alert_needs_attention_once() {
             samples: Vec::new(),
         };
         let severities = |tickets: &[Ticket]| {
-            let facts =
-                Facts { status: &status, tickets, certificate_expires_s: None, denial: None, now_s: NOW_S };
+            let facts = Facts {
+                status: &status,
+                tickets,
+                certificate_expires_s: None,
+                denial: None,
+                filling_storage: &[],
+                now_s: NOW_S,
+            };
             let items =
                 Attention::of(facts).items.into_iter().filter(|item| item.problem.contains("the reading"));
             items.map(|item| item.severity).collect::<Vec<_>>()
@@ -296,4 +309,21 @@ fn every_tripped_gate_with_an_alert_needs_attention_once() {
         assert_eq!([severities(&[]), severities(&[ticket(true)])], [expected.clone(), expected], "{gate}");
         assert_eq!(severities(&[ticket(false)]), [Warn], "{gate}");
     }
+}
+
+#[test]
+fn a_rented_machine_learns_of_its_own_lease_and_of_nothing_else() {
+    let mut status = healthy();
+    status.nodes.push(node(NodeId::from_bits(2), "other"));
+    for node in &mut status.nodes {
+        node.lease = Some(Lease::until(NOW_S + 60, 1));
+    }
+    let filling_storage = &[FillingStorage { owner: Some("night".into()), usage: "500 of 512 files".into() }];
+    let attention = Attention::of(Facts { filling_storage, ..facts(&status) }).items;
+    let topics = |items: &[Item]| items.iter().map(|item| item.topic).collect::<Vec<_>>();
+    assert_eq!(topics(&attention), [Topic::JobStorage, Topic::Lease, Topic::Lease]);
+    assert!(attention[0].problem.contains("of night is nearly full (500 of 512 files)"));
+
+    let own = Status { attention, ..status }.restricted_to(MINI).attention;
+    assert_eq!((topics(&own), own[0].node), (vec![Topic::Lease], Some(MINI)));
 }

@@ -3,10 +3,15 @@
 use std::io::IsTerminal;
 
 use pomona_admin::leases::{self as api, LeaseTerms};
+use pomona_admin::shell_word;
+use pomona_admin::status::NodeStatus;
+use pomona_clocks::wall_s;
 use pomona_cluster_config::Config;
 
 use crate::client::admin;
+use crate::client::nodes::find_node;
 use crate::cluster::last_copies::{confirm_loss, holdings};
+use crate::terminal::format::{clock_time, exact_span};
 use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
@@ -39,9 +44,36 @@ pub(crate) fn set(
     if asks {
         require_yes("The lease may end before they are copied. Set it anyway? [y/N] ")?;
     }
+
+    let before = listed(config, node);
     admin::call(config, &api::SET, [&node], &terms)?;
     tables::say(&format!("{node} leaves in {hours} hours; it is drained {drain_minutes} minutes before."));
+    if let Some(before) = before {
+        let ends_s = terms.starting_at(wall_s()).ends_s;
+        tables::say(&describe_change(before.lease.map(|lease| lease.ends_s), ends_s));
+    }
     Ok(())
+}
+
+/// `None` if the cluster does not tell; the change itself then says why.
+fn listed(config: &Config, node: &str) -> Option<NodeStatus> {
+    find_node(&admin::status(config).ok()?.nodes, node).ok().cloned()
+}
+
+/// Names both ends, because the hours count from now and are not added to the lease.
+fn describe_change(before_s: Option<u64>, ends_s: u64) -> String {
+    let end = clock_time(ends_s);
+    let Some(before_s) = before_s else {
+        return format!("Its lease had no end, and now ends at {end}.");
+    };
+
+    let both_ends = format!("Its lease now ends at {end} instead of {}.", clock_time(before_s));
+    match before_s.saturating_sub(ends_s) {
+        0 => both_ends,
+        cut_s => {
+            format!("{both_ends} That shortens it by {}, because --hours counts from now.", exact_span(cut_s))
+        }
+    }
 }
 
 /// Removes the end of a node's lease.
@@ -57,12 +89,22 @@ pub(crate) fn evict(config: &Config, node: &str, yes: bool, json: bool) -> anyho
     if !yes {
         confirm_loss(config, node, &question, true)?;
     }
+
+    let absent = listed(config, node).filter(|listed| !listed.connected);
     let eviction = admin::reply(config, &api::EVICT, [&node], &())?;
     if json {
         tables::print_json(&eviction.json);
         return Ok(());
     }
-    tables::say(&format!("{node} deletes its cluster data and leaves; `pomona nodes` shows when it has."));
+
+    tables::say(&match absent {
+        None => format!("{node} deletes its cluster data and leaves; `pomona nodes` shows when it has."),
+        Some(NodeStatus { name, .. }) => format!(
+            "{name} is not connected, so nothing is deleted there until it runs again. If it was reinstalled or is \
+             gone for good, `pomona node remove {}` frees its name at once.",
+            shell_word(&name)
+        ),
+    });
     for copy in &eviction.value.lost {
         tables::say(&format!(
             "`{}` is lost: no connected node that stays stores it. `pomona model pull` brings it back.",
@@ -70,4 +112,24 @@ pub(crate) fn evict(config: &Config, node: &str, yes: bool, json: bool) -> anyho
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_names_both_ends_and_only_a_cut_is_called_one() {
+        let [early_s, late_s] = [8 * 60, 48 * 60 - 1].map(|minutes| 1_800_000_000 + minutes * 60);
+        let [cut, extended] =
+            [describe_change(Some(late_s), early_s), describe_change(Some(early_s), late_s)];
+
+        for text in [&cut, &extended] {
+            assert!(text.contains(&clock_time(early_s)) && text.contains(&clock_time(late_s)), "{text}");
+        }
+        assert!(
+            cut.contains("shortens it by 39 h 59 min") && !extended.contains("shortens"),
+            "{cut} {extended}"
+        );
+    }
 }

@@ -55,6 +55,13 @@ pub(crate) fn run(config: &Config, options: &AddNode, json: bool) -> anyhow::Res
     machine.remote.clean();
     let (version, node) = outcome?;
     let is_new = machine.action == Action::Add || machine.facts.unfinished.is_some();
+    let named_by_cluster = node.as_ref().filter(|_| is_new && options.name.is_none());
+    if let Some(warning) =
+        named_by_cluster.and_then(|node| checks::warning_of_namesake(&node.name, &machine.status))
+    {
+        tables::inform(&format!("warning: {warning}"));
+    }
+
     // Ends the login and removes a packed archive before the long wait for a model.
     drop(machine);
 

@@ -3,12 +3,12 @@
 mod brief;
 mod view;
 
-use pomona_admin::attention::clocks;
 use pomona_admin::attention::cluster::{
     MEND_DISK, busiest_caller, full_ledger, own_removal, removed_but_running,
 };
 use pomona_admin::attention::machines::{of_gates, of_gpu, of_state};
 use pomona_admin::attention::replicas::{QUIET_BEHIND_S, nodes_ahead, own_duplicate};
+use pomona_admin::attention::{Topic, clocks};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
@@ -29,6 +29,17 @@ use crate::terminal::screen::Screen;
 use crate::terminal::tables;
 pub(crate) use brief::{by_urgency, is_one_machine};
 pub(crate) use view::View;
+
+/// The topics for which the status has lines of its own, also with an older coordinator.
+const OWN_TOPICS: [Topic; 7] = [
+    Topic::Coordinators,
+    Topic::Models,
+    Topic::Callers,
+    Topic::Clocks,
+    Topic::NodeState,
+    Topic::Gpu,
+    Topic::Gate,
+];
 
 pub(crate) fn show(config: &Config, all: bool, json: bool) -> anyhow::Result<()> {
     let mut view = View::fetch(config)?;
@@ -107,6 +118,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         lines.extend(status.nodes.iter().map(node_line));
         lines.push(loaded);
         lines.extend(gate_lines(status));
+        lines.extend(attention_lines(status));
         lines.push("A rented machine sees only its own state.".to_owned());
         return lines;
     }
@@ -132,6 +144,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
     lines.extend(declining_lines(status));
     lines.extend(alerts(status));
     lines.extend(voters::warnings(&status.coordinators));
+    lines.extend(attention_lines(status));
     lines
 }
 
@@ -143,9 +156,15 @@ fn urgent_warnings(status: &Status) -> Vec<String> {
     }
     lines.extend(by_urgency(status).into_iter().filter(|node| is_troubled(node)).map(node_line));
     lines.extend(alerts(status));
+    lines.extend(attention_lines(status));
     lines.extend(loading_lines(status));
     lines.extend(declining_lines(status));
     lines
+}
+
+fn attention_lines(status: &Status) -> impl Iterator<Item = String> {
+    let others = status.attention.iter().filter(|item| !OWN_TOPICS.contains(&item.topic));
+    others.map(|item| format!("warning: {}; {}", item.problem, item.remedy))
 }
 
 fn loading_lines(status: &Status) -> impl Iterator<Item = String> {

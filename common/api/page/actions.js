@@ -52,7 +52,10 @@ export function availabilityActions(mac, nowS) {
 async function evict(mac) {
   const { id, name } = mac;
   if (!confirm(`Delete all cluster data on ${name}, and revoke it?${await modelLosses(mac)}`)) return;
-  await report(admin("POST", `nodes/${id}/eviction`), `${name} deletes its cluster data and leaves.`);
+  const outcome = !mac.version
+    ? `${name} is not connected, so nothing is deleted there until it runs again. It leaves within ten minutes.`
+    : `${name} deletes its cluster data and leaves.`;
+  await report(admin("POST", `nodes/${id}/eviction`), outcome);
 }
 
 /** Renames or removes a Mac. One with a lease is evicted instead, which also deletes its data. @param {Mac} mac */

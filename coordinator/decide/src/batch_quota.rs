@@ -1,6 +1,6 @@
 //! Bounds on the files and jobs of the batch APIs, for each owner and for the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::{BatchId, BatchOwner, limits};
 
@@ -9,6 +9,8 @@ use crate::records::batches::BatchBook;
 
 /// An output file and an error file, for which a running job keeps room.
 const RESULT_FILES: u64 = 2;
+/// Share of a limit from which it is pointed out.
+const NEARLY_FULL_PERCENT: u64 = 80;
 
 /// Amounts of everything that is bounded.
 #[derive(Debug, Clone, Copy, Default)]
@@ -91,6 +93,27 @@ impl BatchBook {
                 )
             })
         })
+    }
+
+    /// The owners that have nearly reached a limit of storage, each with its usage. `None` stands for the cluster.
+    pub fn nearly_full(&self) -> Vec<(Option<BatchOwner>, String)> {
+        let of_jobs = self.jobs.values().map(|job| job.spec.owner);
+        let owners: BTreeSet<_> = self.files.values().map(|file| file.owner).chain(of_jobs).collect();
+
+        let usage = |scope| {
+            let used = self.footprint(scope, |job| !self.is_evictable(job));
+            let limits = Footprint::limits(scope);
+            let amounts = [
+                (used.files, limits.files, "files"),
+                (used.jobs, limits.jobs, "jobs"),
+                (used.bytes >> 20, limits.bytes >> 20, "MiB"),
+                (used.text_bytes >> 10, limits.text_bytes >> 10, "KiB of metadata and file names"),
+            ];
+            let (used, limit, unit) =
+                amounts.into_iter().find(|(used, limit, _)| used * 100 >= limit * NEARLY_FULL_PERCENT)?;
+            Some((scope, format!("{used} of {limit} {unit}")))
+        };
+        std::iter::once(None).chain(owners.into_iter().map(Some)).filter_map(usage).collect()
     }
 
     pub(crate) fn refuses(&self, owner: BatchOwner, wanted: Footprint) -> Option<String> {

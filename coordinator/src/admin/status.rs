@@ -1,10 +1,12 @@
 //! The cluster's status.
 
+mod attention;
 mod busiest_caller;
 mod clocks;
 
 use std::collections::BTreeMap;
 
+use pomona_admin::attention::{ATTENTION, Attention};
 use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{
     self as api, ModelStatus, NodeAhead, NodeStatus, RaftStatus, Status, TeamEndpoint,
@@ -23,11 +25,17 @@ use crate::nodes::sessions::Sessions;
 use crate::nodes::status::{nodes, unavailable};
 
 pub(super) fn routes() -> Routes {
-    Routes::new().add(&api::STATUS, status)
+    Routes::new().add(&api::STATUS, status).add(&ATTENTION, list_attention)
+}
+
+async fn list_attention(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Attention, AdminError> {
+    Ok(attention::find(&admin, &whole(&admin).await).await)
 }
 
 async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, AdminError> {
-    let status = whole(&admin).await;
+    let mut status = whole(&admin).await;
+    status.attention = attention::find(&admin, &status).await.items;
+
     Ok(match admin.rented_node() {
         Some(node) => status.restricted_to(node),
         None => status,
@@ -35,7 +43,7 @@ async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, A
 }
 
 /// The status with all nodes, which a rented one must not get.
-pub(super) async fn whole(admin: &AdminCaller) -> Status {
+async fn whole(admin: &AdminCaller) -> Status {
     let backend = &admin.backend;
     // Readiness and loaded models depend on the caller: a node that refuses other people still answers its owner.
     let origin = admin.origin.node().or_else(|| backend.own_node());
@@ -86,6 +94,7 @@ pub(super) async fn whole(admin: &AdminCaller) -> Status {
         busiest_caller: busiest_caller::find(admin, &state),
         removed_but_running: admin.peers.removed_but_running(),
         nodes_ahead: nodes_ahead(replica, sessions),
+        attention: Vec::new(),
     }
 }
 

@@ -232,10 +232,12 @@ pub(super) fn check_role(options: &AddNode, action: Action, status: &Status) -> 
         );
         let name = options.name.as_deref();
         if let Some(node) = status.nodes.iter().find(|node| Some(node.name.as_str()) == name) {
-            bail!(
-                "another node is called `{}`: choose another --name, or remove that one with `pomona node revoke`",
-                node.name
+            ensure!(
+                node.connected,
+                "{}, and repeat this command; otherwise choose another --name",
+                reinstall_advice(&node.name)
             );
+            bail!("another node is called `{}`: choose another --name", node.name);
         }
         return Ok(());
     };
@@ -246,6 +248,22 @@ pub(super) fn check_role(options: &AddNode, action: Action, status: &Status) -> 
         )?;
     }
     Ok(())
+}
+
+/// Warns if a new node got a number after its name, because an absent member has that name.
+pub(super) fn warning_of_namesake(new_name: &str, before: &Status) -> Option<String> {
+    let (plain, number) = new_name.rsplit_once('-')?;
+    number.parse::<u32>().ok()?;
+
+    let namesake = before.nodes.iter().find(|node| node.name == plain && !node.connected)?;
+    Some(reinstall_advice(&namesake.name))
+}
+
+fn reinstall_advice(name: &str) -> String {
+    format!(
+        "the member `{name}` is not connected. If this is that Mac after a reinstall, run `pomona node remove {}`",
+        pomona_admin::shell_word(name)
+    )
 }
 
 #[cfg(test)]
@@ -366,5 +384,15 @@ mod tests {
             let checked = check_options(&options).and_then(|()| check_role(&options, action, &status()));
             assert_eq!(checked.is_ok(), is_accepted, "{line}");
         }
+    }
+
+    #[test]
+    fn only_an_absent_namesake_is_taken_for_a_reinstall() {
+        let mut before = status();
+        assert_eq!(warning_of_namesake("mini-2", &before), None);
+
+        before.nodes[0].connected = false;
+        assert!(warning_of_namesake("mini-2", &before).unwrap().ends_with("`pomona node remove mini`"));
+        assert_eq!(warning_of_namesake("mini-b", &before), None);
     }
 }

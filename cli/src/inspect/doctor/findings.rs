@@ -1,5 +1,6 @@
 //! What the facts about a machine mean for its user. Pure.
 
+mod attention;
 mod cluster;
 mod device;
 mod long_inputs;
@@ -121,6 +122,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
         all.extend(cluster(facts));
     }
     all.extend(processes::node_states(facts));
+    all.extend(attention::findings(facts));
     all.extend(facts.status.iter().flatten().flat_map(long_inputs::findings));
     all.extend(services(facts));
     all

@@ -120,3 +120,16 @@ fn failed_jobs_never_lock_their_owner_out() {
     assert_eq!(jobs[0].0, BatchId::from_bits(100));
     assert_eq!(jobs.len(), 128 * 1024 / 2550);
 }
+
+#[test]
+fn storage_is_nearly_full_from_four_fifths_of_a_limit() {
+    let mut state = cluster();
+    let mut add = |owner, numbers: std::ops::Range<u128>| {
+        numbers.for_each(|number| commit(&mut state, &BatchCommand::AddFile(file(owner, number))));
+        state.batches.nearly_full()
+    };
+
+    assert_eq!(add(OWNER, 1..410), []);
+    assert_eq!(add(OWNER, 410..411), [(Some(OWNER), "410 of 512 files".to_owned())]);
+    assert_eq!(add(KEYLESS, 411..821)[0], (None, "820 of 1024 files".to_owned()));
+}
