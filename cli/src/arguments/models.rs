@@ -113,8 +113,8 @@ pub(crate) struct PullArguments {
     pub(crate) name: Option<String>,
     /// Bring it to this node, by name or id, and wait until it answers there. May be repeated.
     ///
-    /// The node downloads a model of the hub itself. Any other source is imported here and copied. Other
-    /// nodes than this machine's need an operator.
+    /// The node downloads a model of the hub that the cluster lacks. Otherwise it gets a copy, which a rented
+    /// Mac takes from the hub if it can. Other nodes than this machine's need an operator.
     #[arg(long = "node", value_name = "NODE")]
     pub(crate) nodes: Vec<String>,
     /// Bring it to every machine of this kind: one downloads it, and the others copy it. May be repeated.

@@ -31,6 +31,7 @@ fn show(shown: &FallbackLists) {
     }
     let rows = shown.lists.iter().map(|(class, targets)| vec![class.to_string(), targets.join(", ")]);
     tables::table(&["CLASS", "IN THIS ORDER"], rows.collect());
+    tables::say("Batch work goes by load among rack and rented Macs, whatever their order.");
     for ListsVersion { version, lists } in &shown.history {
         let lists = lists.iter().map(|(class, targets)| format!("{class}={}", targets.join(",")));
         let lists = lists.collect::<Vec<_>>().join(" ");
