@@ -14,6 +14,7 @@
 //! | 0.6.0 | 2e98e16b | 29 | 21 |
 //! | 0.7.0 | 3de84ea2 | 30 | 22 |
 //! | 0.8.0 | f61c0310 | 30 | 22 |
+//! | 0.9.0 | 2648d6a3 | 30 | 22 |
 
 /// The version that this program speaks.
 pub const PROTOCOL: u16 = 30;
