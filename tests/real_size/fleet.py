@@ -46,6 +46,8 @@ class Machine:
     mac: Mac
     stored: dict[str, Writer]
     variables: dict[str, str] = field(default_factory=dict)
+    # A long run would write gigabytes of it.
+    has_device_log: bool = False
 
 
 def minis(rack: int, rented: int, writer: Writer) -> list[Machine]:
@@ -72,11 +74,12 @@ class Fleet:
         variables = PLAIN_STEPS | {
             "POMONA_NODE_NAME": name,
             "POMONA_PROBE_INTERVAL_MS": "1000",
-            "NULL_METAL_LOG": "/dev/null",
             "PACE_SPEED": str(self._pace),
             "PACE_LOG": str(folder / "pace"),
             "PACE_FREE": str(folder / "free"),
         }
+        if not machine.has_device_log:
+            variables["NULL_METAL_LOG"] = "/dev/null"
 
         node = self.nodes[name] = Node(self._product, machine.mac, folder, ports, variables | machine.variables)
         self._stack.callback(node.kill)

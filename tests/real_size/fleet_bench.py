@@ -1,4 +1,4 @@
-"""Runs the cases of `cargo xtask bench cluster`, `recovery` or `network`. Prints each case's figures or its error."""
+"""Runs the cases of `cargo xtask bench cluster`, `recovery`, `network` or `laptop`. Prints each case's figures or its error."""
 
 import argparse
 import json
@@ -7,6 +7,8 @@ import time
 import traceback
 from pathlib import Path
 
+import laptop_idle
+import laptop_load
 import recovery
 import shared_prefill
 import sites
@@ -20,6 +22,7 @@ CASES = {
     "cluster": lambda product: throughput.cases(product) | team_day.cases(product),
     "recovery": recovery.cases,
     "network": lambda product: uplink.cases(product) | shared_prefill.cases(product),
+    "laptop": lambda product: laptop_idle.cases(product) | laptop_load.cases(product),
 }
 
 
@@ -31,7 +34,7 @@ def main() -> None:
     parser.add_argument("--build", type=Path, required=True, help="folder for the compiled device")
     parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this")
     arguments = parser.parse_args()
-    if arguments.benchmark == "network":
+    if arguments.benchmark in ("network", "laptop"):
         sites.restart_in_own_network()
 
     build = arguments.build.resolve()

@@ -111,6 +111,16 @@ class Node:
             **variables,
         }
 
+    def unset(self, *names: str) -> None:
+        """Leaves variables to their defaults. Call it before the start."""
+        for name in names:
+            self._environment.pop(name, None)
+
+    @property
+    def pid(self) -> int:
+        assert self._process, "the node has not started"
+        return self._process.pid
+
     def _store(self, model: Model, name: str) -> None:
         """Puts a model into the store, where the node finds, checks and records it. A pull would fill its holes."""
         model.write(self.state / "node/models" / name)
@@ -181,8 +191,7 @@ class Node:
             self._process.kill()
 
     def engine_pid(self) -> int:
-        assert self._process, "the node has not started"
-        (engine,) = (child for child in children_of(self._process.pid) if is_engine(child))
+        (engine,) = (child for child in children_of(self.pid) if is_engine(child))
         return engine
 
     @contextlib.contextmanager
@@ -246,8 +255,8 @@ class Node:
                     raise RequestError(response.status, response.read().decode())
                 yield response
 
-    def request(self, path: str, body: Json | None = None) -> Json:
-        with self.open(path, body) as response:
+    def request(self, path: str, body: Json | None = None, port: int | None = None) -> Json:
+        with self.open(path, body, port) as response:
             return json.load(response)
 
     def complete(self, prompt: list[int], tokens: int = 1, model: str = MODEL) -> Json:

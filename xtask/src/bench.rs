@@ -13,6 +13,7 @@ mod gpu;
 mod idle;
 mod images;
 mod kv_bits;
+mod laptop;
 mod machines;
 mod network;
 mod percentiles;
@@ -51,6 +52,9 @@ pub(crate) enum Kind {
     Recovery,
     /// Copies and a job over an office's uplink, and shared prefills at 1 Gbit/s against one Mac. Needs `unshare`, `ip` and `tc`.
     Network,
+    /// An idle laptop's wake-ups, programs, memory and traffic beside Ollama's, and its editor beside four agents with and without a
+    /// rack. Needs `unshare`, `ip` and micromamba.
+    Laptop,
     /// Throughput and TTFT of the engine against mlx_lm.server on the same weights.
     Engine,
     /// Prefix-cache hits and memory over the long conversations of a coding agent, against mlx_lm.server.
@@ -127,8 +131,8 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
     let programs = match figures::given_programs() {
         Some(folder) => {
             anyhow::ensure!(
-                matches!(kind, Kind::Cluster | Kind::Recovery | Kind::Network),
-                "{} is only for `bench cluster`, `recovery` and `network`",
+                matches!(kind, Kind::Cluster | Kind::Recovery | Kind::Network | Kind::Laptop),
+                "{} is only for `bench cluster`, `recovery`, `network` and `laptop`",
                 figures::PROGRAMS_VARIABLE
             );
             mlx::ensure()?;
@@ -147,6 +151,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Cluster => ("cluster", cluster::throughput(&programs)),
         Kind::Recovery => ("recovery", cluster::recovery(&programs)),
         Kind::Network => ("network", network::network(&programs)),
+        Kind::Laptop => ("laptop", laptop::laptop(&programs)),
         Kind::Engine => ("engine", engine::engine(&programs, rounds)),
         Kind::Agent => ("agent", agent::agent(rounds)),
         Kind::Families => ("families", families::families(&programs, rounds)),
@@ -171,7 +176,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         (json!({ "whole run": failed.cell() }), Value::Null)
     });
     let notes: &[&str] = match kind {
-        Kind::Cluster | Kind::Recovery | Kind::Network => &cluster::NOTES,
+        Kind::Cluster | Kind::Recovery | Kind::Network | Kind::Laptop => &cluster::NOTES,
         Kind::Agent => &agent::NOTES,
         Kind::Speculation => &speculation::NOTES,
         _ => &[],
@@ -187,6 +192,7 @@ fn build_for(kind: Kind) -> anyhow::Result<()> {
         Kind::Cluster
         | Kind::Recovery
         | Kind::Network
+        | Kind::Laptop
         | Kind::Engine
         | Kind::Agent
         | Kind::Families

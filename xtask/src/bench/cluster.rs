@@ -1,7 +1,7 @@
 //! Measures clusters of real processes whose engines run on the simulated Metal device: `tests/real_size/fleet_bench.py`
 //! takes the times, and this module makes ratios of them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, anyhow, ensure};
@@ -74,9 +74,17 @@ pub(super) fn recovery(programs: &Path) -> anyhow::Result<(Value, Value)> {
 }
 
 pub(super) fn run_cases(benchmark: &str, programs: &Path) -> anyhow::Result<Value> {
+    run_cases_with(benchmark, programs, &[])
+}
+
+pub(super) fn run_cases_with(
+    benchmark: &str,
+    programs: &Path,
+    variables: &[(&str, PathBuf)],
+) -> anyhow::Result<Value> {
     ensure!(cfg!(target_os = "linux"), "{}", simulated_mac::NEEDS_LINUX);
     let mut command = simulated_mac::script(python::without_packages()?, "fleet_bench.py", programs);
-    let text = output(benchmark, command.arg(benchmark))?;
+    let text = output(benchmark, command.arg(benchmark).envs(variables.iter().cloned()))?;
     Ok(serde_json::from_str(&text)?)
 }
 
