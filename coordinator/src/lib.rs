@@ -377,6 +377,11 @@ impl Coordinator {
         self.listening.as_ref().map(Listening::quic)
     }
 
+    /// Whether the cluster has a record of a node, as far as this coordinator knows.
+    pub fn lists(&self, node: NodeId) -> bool {
+        self.replica.known().nodes.contains_key(&node)
+    }
+
     /// The node that ran beside this coordinator, as far as the replicated state tells.
     pub fn former_node(&self) -> Option<NodeId> {
         former_node::former_node(&self.replica.known(), self.replica.number())

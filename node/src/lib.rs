@@ -27,7 +27,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use pomona_api::HttpServer;
 use pomona_cluster_config::Config;
-use pomona_common::{ModelName, NodeId, Share, durable};
+use pomona_common::{ModelName, NodeId, Share, StateFolder, durable};
 use pomona_discovery::Discovery;
 use pomona_link::https::TlsError;
 use pomona_link::{Authority, LinkError};
@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use cluster::coordinators::Coordinators;
+use cluster::credentials::Credentials;
 pub use cluster::removals::{forget_removals, saved_removals};
 use machine::share::ShareGate;
 use membership::lease::Lease;
@@ -97,6 +98,7 @@ const DEPARTURE_NOTICE_TIME: Duration = Duration::from_secs(3);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait of a start for the list of stored models. Hashing a model whose files have changed takes minutes.
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running node; dropping it ends its tasks and its engine.
 pub struct Node {
@@ -109,6 +111,7 @@ pub struct Node {
     view: watch::Receiver<EngineView>,
     discovery: Option<Discovery>,
     coordinators: Coordinators,
+    credentials: Option<Arc<Credentials>>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
 }
@@ -129,7 +132,7 @@ impl Node {
 
     async fn start_services(config: &Config, authority: Option<Arc<Authority>>) -> Result<Self, NodeError> {
         let state = LocalState::open(config, authority.clone())?;
-        let (id, vault) = (state.id, state.vault.clone());
+        let (id, vault, credentials) = (state.id, state.vault.clone(), state.credentials.clone());
         let tls = endpoint::tls::start(config, authority, id, default_name(config))?;
         let address = config.node_http;
         let listener = pomona_api::listen(address).map_err(|source| NodeError::Listen { address, source })?;
@@ -156,7 +159,20 @@ impl Node {
         }
         let http = HttpServer::start(listener, router, tls);
         tracing::info!(node = %id, http = %config.node_http, "node is up");
-        Ok(Self { id, http, drain, lease, share, vault, view, discovery, coordinators, tasks, stop })
+        Ok(Self {
+            id,
+            http,
+            drain,
+            lease,
+            share,
+            vault,
+            view,
+            discovery,
+            coordinators,
+            credentials,
+            tasks,
+            stop,
+        })
     }
 
     pub fn id(&self) -> NodeId {
@@ -184,6 +200,16 @@ impl Node {
             if view.changed().await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// Returns when `pomona join` has stored a membership that this node needs: it has no session with the one that it
+    /// started with. Every part knows the node's identity, so the caller starts the node anew. Cancel-safe.
+    pub async fn joined_anew(&self, state: &StateFolder) {
+        let is_replaced =
+            || self.credentials.as_deref().map_or_else(|| state.has_joined(), Credentials::are_replaced);
+        while self.coordinators.any() || !is_replaced() {
+            pomona_clocks::tick(JOIN_POLL_INTERVAL).await;
         }
     }
 

@@ -131,7 +131,7 @@ impl SessionContext {
         // A store that is not read yet looks empty, and the planner would act on that.
         self.store.scanned().await;
         self.supervisor.probed().await;
-        let identity = self.identity(address, coordinators).await?;
+        let identity = self.identity(address).await?;
         let session = self.dialler.dial(address, Purpose::Control, &identity).await?;
         let outcome = self.greet_and_serve(address, session.clone(), identity, coordinators).await;
         match session.close_code() {
@@ -351,16 +351,11 @@ impl SessionContext {
     }
 
     /// This node's identity toward a coordinator. Renews the certificate first if it expired during a sleep.
-    async fn identity(
-        &self,
-        address: SocketAddr,
-        coordinators: &Coordinators,
-    ) -> Result<Identity, LinkError> {
+    async fn identity(&self, address: SocketAddr) -> Result<Identity, LinkError> {
         // Renewals run one at a time: a second coordinator, asked right after a renewal, would take this node for one that has
         // returned once more.
         let _one = self.renewing.lock().await;
         let identity = self.credentials.identity(self.id)?;
-        coordinators.note_certificate(renew::is_too_late(&identity));
         if identity.is_current() {
             return Ok(identity);
         }

@@ -58,7 +58,7 @@ pub(crate) struct LocalState {
     models: PathBuf,
     usage: PathBuf,
     /// `None` if the node belongs to no cluster.
-    credentials: Option<Arc<Credentials>>,
+    pub(crate) credentials: Option<Arc<Credentials>>,
     on_coordinator: bool,
 }
 

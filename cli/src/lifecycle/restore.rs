@@ -178,6 +178,19 @@ fn refuse_occupied(
     Ok(())
 }
 
+/// Lets a coordinator's own node return although a restore has lost its record. No coordinator would renew its
+/// certificate, and such a machine takes no token. A revoked node stays refused.
+pub(super) fn certify_unlisted_node(
+    config: &Config,
+    is_listed: impl Fn(NodeId) -> bool,
+) -> anyhow::Result<()> {
+    let state = config.state_folder();
+    match Membership::open(&state.membership())? {
+        Some(own) if own.identity().has_expired() && !is_listed(own.node()) => renew_membership(&state),
+        _ => Ok(()),
+    }
+}
+
 /// The certificate of a node that had joined may have expired since the backup.
 fn renew_membership(unpacked: &StateFolder) -> anyhow::Result<()> {
     let folder = unpacked.membership();

@@ -103,10 +103,10 @@ async fn run_parts(
             let _ = fs::remove_dir_all(folder);
         }
     }
-    let (coordinator, node) = started?;
-    let need = || network::Need::of(config, coordinator.as_ref(), node.as_ref());
+    let (coordinator, mut node) = started?;
+    let need = |node: Option<&Node>| network::Need::of(config, coordinator.as_ref(), node);
     // Before the settings: a command that has waited for those reads these results at once.
-    let checker = network::Checker::start(&config.state, need());
+    let mut checker = network::Checker::start(&config.state, need(node.as_ref()));
     if node.is_some() {
         show_node_to_page(config);
     }
@@ -119,20 +119,33 @@ async fn run_parts(
             Parts::Node | Parts::Coordinator => {}
         }
     }
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-        () = offer_store(config, authority.filter(|_| parts == Parts::Coordinator)) => {}
-        () = clock::watch(&config.state) => {}
-        () = checker.watch(need) => {}
-        () = share::follow(file, node.as_ref()) => {}
-        () = show_loads(node.as_ref(), progress) => {}
-        () = departed(node.as_ref()) => {
-            tables::say("The lease of this machine has ended. Nothing of the cluster is left on it.");
+
+    let outcome = loop {
+        tokio::select! {
+            _ = interrupt.recv() => break Ok(()),
+            _ = terminate.recv() => break Ok(()),
+            () = offer_store(config, authority.clone().filter(|_| parts == Parts::Coordinator)) => {}
+            () = clock::watch(&config.state) => {}
+            () = checker.watch(|| need(node.as_ref())) => {}
+            () = share::follow(file, node.as_ref()) => {}
+            () = show_loads(node.as_ref(), progress) => {}
+            () = departed(node.as_ref()) => {
+                tables::say("The lease of this machine has ended. Nothing of the cluster is left on it.");
+                break Ok(());
+            }
+            () = joined_anew(config, node.as_ref()) => {}
         }
-    }
+
+        tracing::info!("this machine has joined anew: restarting its node");
+        shut_down(None, node.take()).await;
+        match store_node::replace(config, authority.clone()).await {
+            Ok(started) => node = Some(started),
+            Err(error) => break Err(error.into()),
+        }
+    };
+    drop(checker);
     shut_down(coordinator, node).await;
-    Ok(())
+    outcome
 }
 
 /// A part that runs already holds the ports.
@@ -235,6 +248,9 @@ async fn start(
         if let Err(error) = restore::resume_node(config, started.former_node(), parts == Parts::Both) {
             tracing::warn!(%error, "cannot restore this machine's node: it joins as a new one");
         }
+        if let Err(error) = restore::certify_unlisted_node(config, |node| started.lists(node)) {
+            tracing::warn!(%error, "cannot renew the certificate of this machine's node");
+        }
         coordinator = Some(started);
     }
     if parts == Parts::Coordinator {
@@ -278,6 +294,13 @@ async fn show_loads(node: Option<&Node>, progress: &Progress) {
 async fn departed(node: Option<&Node>) {
     match node {
         Some(node) => node.departed().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn joined_anew(config: &Config, node: Option<&Node>) {
+    match node {
+        Some(node) => node.joined_anew(&config.state_folder()).await,
         None => std::future::pending().await,
     }
 }

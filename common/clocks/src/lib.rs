@@ -14,6 +14,7 @@
 mod awake;
 mod jumps;
 mod sleep;
+mod ticks;
 
 use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -23,6 +24,7 @@ pub use awake::{AwakeGuard, PowerSource, enable_sleep_prevention, keep_awake, st
 use jumps::JumpWatch;
 pub use jumps::{JUMP_HOLD, Jump};
 pub use sleep::{SleepWatch, next_wake};
+pub use ticks::{early_ticks, next_tick, tick, ticks};
 
 /// Clocks of two machines may differ by this much.
 pub const TOLERANCE: Duration = Duration::from_secs(15 * 60);
@@ -48,8 +50,12 @@ pub fn follow_script(file: PathBuf) {
     let _ = SCRIPT.set(file);
 }
 
+fn origin() -> Instant {
+    *BEGAN.get_or_init(Instant::now)
+}
+
 pub fn read() -> Reading {
-    let awake = || BEGAN.get_or_init(Instant::now).elapsed();
+    let awake = || origin().elapsed();
     let both = || {
         let (before, boot) = (awake(), since_boot() + script().0);
         (before, boot, awake())

@@ -6,8 +6,8 @@
 //! relayed. The certificate is handed out once `ConsumeToken` is committed: one token admits one machine. It may ask
 //! again with the same key.
 //!
-//! **Renewal.** A node that slept past its certificate shows the old one and signs the TLS exporter, up to fourteen
-//! days after the end. A majority has to agree.
+//! **Renewal.** A node that slept past its certificate shows the old one and signs the TLS exporter, however long
+//! after the end. A majority has to agree.
 //!
 //! **Coordinators** get the authority's key sealed for the holder of their token in that TLS session. It is in no log
 //! and no snapshot. They issue their own certificates at every start, so a cluster that was off for long forms again.

@@ -98,6 +98,11 @@ impl Membership {
         }))
     }
 
+    /// Whether `folder` has another certificate than this one, as after a join by another process.
+    pub fn is_replaced_in(&self, folder: &Path) -> bool {
+        fs::read_to_string(folder.join("node.crt")).is_ok_and(|stored| stored != self.certificate_pem)
+    }
+
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }

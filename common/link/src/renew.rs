@@ -1,5 +1,5 @@
 //! Both ends of the renewal of an expired certificate: a node proves that it holds the key, and gets a new certificate
-//! while the cluster still knows it. After the grace period it joins again.
+//! while the cluster still lists it, however long it was away.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,13 +18,6 @@ use crate::unauthenticated::{EXCHANGE_TIMEOUT, IncomingExchange, Unauthenticated
 
 /// Exporter label: what binds a signature to one TLS session.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-pomona-renew-1";
-/// Time after its expiry in which a certificate may be renewed: a holiday.
-const RENEWAL_GRACE: Duration = Duration::from_secs(14 * 24 * 3600);
-
-/// Whether a certificate expired so long ago, by this machine's clock, that no coordinator renews it.
-pub fn is_too_late(identity: &Identity) -> bool {
-    identity.has_expired() && tls::expired_peer(&identity.certificate_pem, identity, RENEWAL_GRACE).is_err()
-}
 
 /// Requests a new certificate, PEM, for an expired one from the coordinator at `address`.
 ///
@@ -60,6 +53,8 @@ pub struct Renewal {
     pub key: KeyPrint,
     /// The key: a point of P-256, uncompressed.
     pub public_key: Vec<u8>,
+    /// The end of its certificate, since 1970; `None` if that is still valid by this machine's clock.
+    pub expired_at: Option<Duration>,
 }
 
 /// A node that wants a certificate, and has shown nothing yet.
@@ -93,7 +88,7 @@ impl Renewing {
 }
 
 fn check(request: RenewRequest, own: &Identity, exporter: &[u8; 32]) -> Result<Renewal, LinkError> {
-    let peer = tls::expired_peer(&request.certificate, own, RENEWAL_GRACE)?;
+    let (peer, expired_at) = tls::expired_peer(&request.certificate, own)?;
     let wrong = |what: &str| LinkError::Certificate(what.to_owned());
     let Role::Node(node) = peer.role else {
         return Err(wrong("only nodes can renew a certificate"));
@@ -104,5 +99,5 @@ fn check(request: RenewRequest, own: &Identity, exporter: &[u8; 32]) -> Result<R
     let key = signature::UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_ASN1, &request.public_key);
     key.verify(exporter, &request.signature)
         .map_err(|_| wrong("invalid signature: the requester does not hold the private key"))?;
-    Ok(Renewal { node, key: peer.key, public_key: request.public_key })
+    Ok(Renewal { node, key: peer.key, public_key: request.public_key, expired_at })
 }

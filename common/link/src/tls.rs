@@ -23,9 +23,6 @@ use crate::public_key::key_print;
 use crate::purpose::Purpose;
 use crate::window::Windows;
 
-/// Half the lifetime of a node's certificate.
-const EXPIRY_STEP: Duration = Duration::from_secs(12 * 3600);
-
 pub(crate) fn server_config(
     identity: &Identity,
     protocols: Vec<Vec<u8>>,
@@ -112,26 +109,35 @@ pub(crate) fn renewal_config(
     dialling(tls, protocols)
 }
 
-/// The peer with a certificate of this cluster that is valid or expired within `grace`.
+/// The peer with a certificate of this cluster that is valid or has expired, and the time of that expiry since 1970.
 pub(crate) fn expired_peer(
     certificate_pem: &str,
     identity: &Identity,
-    grace: Duration,
-) -> Result<Peer, LinkError> {
+) -> Result<(Peer, Option<Duration>), LinkError> {
     let der = parse(certificate_pem)?;
-    // webpki tells only whether a certificate is valid at a given time. Steps of half a lifetime miss none.
-    let now = WallClock::now();
-    let steps = grace.as_secs() / EXPIRY_STEP.as_secs();
-    let is_valid = |step: u64| {
-        let at = now.saturating_sub(EXPIRY_STEP * step as u32);
-        is_valid_at(&der, &identity.authority_pem, at)
-    };
-    if !(0..=steps).any(is_valid) {
+    let expired_at = expired_at(&der);
+
+    if !is_valid_at(&der, &identity.authority_pem, expired_at.unwrap_or_else(WallClock::now)) {
         return Err(LinkError::Certificate(
-            "it expired too long ago, or belongs to another cluster: check both machines' clocks, or join again".into(),
+            "it is not valid yet, or belongs to another cluster: check both machines' clocks, or join again"
+                .into(),
         ));
     }
-    named(&der, identity.cluster())
+    Ok((named(&der, identity.cluster())?, expired_at))
+}
+
+/// The end of a certificate since 1970, if that has passed.
+fn expired_at(der: &CertificateDer<'_>) -> Option<Duration> {
+    let now = UnixTime::since_unix_epoch(WallClock::now());
+    let usage = webpki::KeyUsage::client_auth();
+
+    // webpki checks the dates before it looks for an issuer.
+    let verdict = webpki::EndEntityCert::try_from(der)
+        .and_then(|leaf| leaf.verify_for_usage(&[], &[], &[], now, usage, None, None).map(drop));
+    match verdict {
+        Err(webpki::Error::CertExpired { not_after, .. }) => Some(Duration::from_secs(not_after.as_secs())),
+        _ => None,
+    }
 }
 
 /// Whether a client's certificate comes from this authority and is good at a time since 1970.
@@ -158,20 +164,12 @@ pub(crate) fn peer_is_current(connection: &quinn::Connection, authority_pem: &st
 impl Identity {
     /// Whether its certificate is valid now: an expired one opens no session.
     pub fn is_current(&self) -> bool {
-        expired_peer(&self.certificate_pem, self, Duration::ZERO).is_ok()
+        matches!(expired_peer(&self.certificate_pem, self), Ok((_, None)))
     }
 
     /// Whether the end of its certificate has passed. By a clock that is behind, it is neither expired nor current.
     pub fn has_expired(&self) -> bool {
-        let Ok(der) = parse(&self.certificate_pem) else {
-            return false;
-        };
-        let now = UnixTime::since_unix_epoch(WallClock::now());
-        let usage = webpki::KeyUsage::client_auth();
-        // webpki checks the dates before it looks for an issuer.
-        let verdict = webpki::EndEntityCert::try_from(&der)
-            .and_then(|leaf| leaf.verify_for_usage(&[], &[], &[], now, usage, None, None).map(drop));
-        matches!(verdict, Err(webpki::Error::CertExpired { .. }))
+        parse(&self.certificate_pem).is_ok_and(|der| expired_at(&der).is_some())
     }
 }
 

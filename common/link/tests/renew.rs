@@ -8,7 +8,6 @@ use pomona_common::{ClusterId, NodeId};
 use pomona_link::{Accepted, Authority, Endpoint, Identity, LinkError, Purpose, Role, renew};
 
 const HOUR: u64 = 3600;
-const DAY: u64 = 24 * HOUR;
 
 /// The clock of this process.
 struct Clock(PathBuf);
@@ -90,7 +89,7 @@ async fn session_expires_with_its_certificate() {
 }
 
 #[tokio::test]
-async fn expired_certificate_renews_within_the_grace_period() {
+async fn expired_certificate_renews_after_any_time() {
     let _one = ONE.lock().await;
     let (clock, folder) = (clock(), tempfile::tempdir().unwrap());
     let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1)).unwrap();
@@ -105,7 +104,7 @@ async fn expired_certificate_renews_within_the_grace_period() {
     clock.set(25 * HOUR);
     assert!(!identity.is_current() && identity.has_expired());
     assert!(!gets_in(&authority, identity.clone()).await, "it has run out");
-    for hours in [25, 3 * 24, 13 * 24] {
+    for hours in [25, 3 * 24, 16 * 24, 5 * 365 * 24] {
         clock.set(hours * HOUR);
         let renewed = ask(&authority, &identity).await;
         assert!(renewed.is_ok(), "after {hours} hours: {renewed:?}");
@@ -123,10 +122,6 @@ async fn expired_certificate_renews_within_the_grace_period() {
         let refused = ask_whoever(&authority, whose).await;
         assert!(refused.is_err(), "{what}: {refused:?}");
     }
-    clock.set(16 * DAY);
-    let refused = ask(&authority, &identity).await;
-    let why = refused.unwrap_err().to_string();
-    assert!(why.contains("join again"), "{why}");
 }
 
 /// As [`ask`], where the handshake may fail already.

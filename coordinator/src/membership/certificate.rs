@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use pomona_admin::access::Caller;
 use pomona_common::NodeId;
 use pomona_common::protocol::join::EXPIRED;
 use pomona_common::protocol::renew::RenewAnswer;
-use pomona_decide::{ClusterState, Command, Reply};
+use pomona_decide::{AuditRecord, Audited, ClusterState, Command, Reply};
 use pomona_link::renew::Renewal;
-use pomona_link::{Authority, Endpoint, LinkError, Renewing, Role, Standing};
+use pomona_link::{Authority, CERTIFICATE_LIFE, Endpoint, LinkError, Renewing, Role, Standing};
 use pomona_raft::Replica;
 use tokio::sync::Semaphore;
 
@@ -18,6 +19,10 @@ use crate::membership::Admission;
 const RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);
 /// Interval at which their age is checked.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const DAY_S: u64 = 24 * 3600;
+/// A Mac that was away for longer may have been lost or given away, so operators should be able to find its return.
+const AUDITED_ABSENCE_S: u64 = 14 * DAY_S;
+const RETURN_ACTION: &str = "node.return";
 
 /// Renews this coordinator's certificate by the wall clock: a timer would not count the time that the machine slept.
 pub(crate) async fn keep_current(endpoint: Arc<Endpoint>, authority: Arc<Authority>, number: u64) {
@@ -105,10 +110,39 @@ async fn answer(renewal: &Renewal, admission: &Admission) -> RenewAnswer {
     {
         return RenewAnswer::Refused(why);
     }
+    if let Some(record) = record_of_return(&state, renewal, pomona_clocks::wall_s()) {
+        let command = Command::Audited(Box::new(Audited { record, command: Command::NoOp }));
+        if let Err(error) = admission.replica.write(command).await {
+            return RenewAnswer::Refused(error.to_string());
+        }
+    }
+
     match certify(&admission.authority, &state, renewal.node, &renewal.public_key) {
         Ok(certificate) => RenewAnswer::Renewed { certificate },
         Err(error) => RenewAnswer::Refused(error.to_string()),
     }
+}
+
+/// The audit record of a node that returns after a long absence, unless the log has it: answers get lost, and
+/// `pomona doctor` asks as well.
+fn record_of_return(state: &ClusterState, renewal: &Renewal, now_s: u64) -> Option<AuditRecord> {
+    let issued_s = renewal.expired_at?.saturating_sub(CERTIFICATE_LIFE).as_secs();
+    let away_s = now_s.checked_sub(issued_s).filter(|away_s| *away_s > AUDITED_ABSENCE_S)?;
+
+    let record = AuditRecord {
+        by: Caller::Node(renewal.node).audit_name(state).unwrap_or_default(),
+        action: RETURN_ACTION.to_owned(),
+        subject: state.node_name(renewal.node),
+        detail: format!("{} days after its last certificate", away_s / DAY_S),
+        at_s: now_s,
+    };
+    let mut logged = state.audit.latest.iter().map(|entry| &entry.record);
+    let is_logged = logged.any(|earlier| {
+        earlier.action == RETURN_ACTION
+            && earlier.by == record.by
+            && earlier.at_s > issued_s + AUDITED_ABSENCE_S
+    });
+    (!is_logged).then_some(record)
 }
 
 /// Under manual approval, an operator has to approve a node with an expired certificate again. The approval lasts until
@@ -133,4 +167,30 @@ pub(crate) async fn trust_again(replica: Replica, node: NodeId) {
         Err(error) => error.to_string(),
     };
     tracing::warn!(%node, why, "failed to record the renewal of an expired certificate; retrying at the node's next session");
+}
+
+#[cfg(test)]
+mod tests {
+    use pomona_common::KeyPrint;
+    use pomona_decide::{NodeRecord, apply};
+
+    use super::*;
+
+    #[test]
+    fn only_a_return_after_two_weeks_is_audited_and_only_once() {
+        let (node, issued_s) = (NodeId::from_bits(7), 1000 * DAY_S);
+        let mut state = ClusterState::default();
+        state.nodes.insert(node, NodeRecord { name: "air".into(), ..NodeRecord::default() });
+        let expired_at = Some(Duration::from_secs(issued_s) + CERTIFICATE_LIFE);
+        let renewal = Renewal { node, key: KeyPrint([1; 32]), public_key: Vec::new(), expired_at };
+        assert_eq!(record_of_return(&state, &renewal, issued_s + 14 * DAY_S), None);
+
+        let record = record_of_return(&state, &renewal, issued_s + 21 * DAY_S).unwrap();
+        assert_eq!((&*record.subject, &*record.detail), ("air", "21 days after its last certificate"));
+        apply(&mut state, &Command::Audited(Box::new(Audited { record, command: Command::NoOp })));
+        assert_eq!(record_of_return(&state, &renewal, issued_s + 22 * DAY_S), None);
+
+        let next = Renewal { expired_at: expired_at.map(|at| at + CERTIFICATE_LIFE * 21), ..renewal };
+        assert!(record_of_return(&state, &next, issued_s + 40 * DAY_S).is_some(), "its next absence");
+    }
 }

@@ -24,8 +24,6 @@ const RECENT_WAKE_WINDOW: Duration = Duration::from_secs(30);
 const STALL_GRACE: Duration = Duration::from_secs(8);
 const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REMOVALS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const LAPSED_CERTIFICATE: &str = "this machine's certificate expired more than two weeks ago by its clock, so it has to \
-    join again: run `pomona token create` on an operator's machine, and the line that it prints here";
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -47,8 +45,6 @@ struct Inner {
     woke: Mutex<Option<(Instant, u64)>>,
     /// Whether a coordinator said last that this node is revoked.
     is_revoked: AtomicBool,
-    /// Whether the certificate was too old for a renewal at the last dial.
-    has_lapsed_certificate: AtomicBool,
     /// Addresses whose last dial failed because of a clock.
     wrong_clocks: Mutex<BTreeSet<SocketAddr>>,
     /// Addresses whose last dial was refused because another process has this node's identity.
@@ -89,7 +85,6 @@ impl Coordinators {
             contacts_changed: Notify::new(),
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
-            has_lapsed_certificate: AtomicBool::new(false),
             wrong_clocks: Mutex::default(),
             duplicate_refusals: Mutex::default(),
             removals: watch::Sender::new(removals),
@@ -258,16 +253,7 @@ impl Coordinators {
         if self.is_duplicate() {
             return format!("the coordinators refuse this machine, as {}", duplicate_message());
         }
-        self.lapsed_certificate().unwrap_or("no coordinator is reachable").to_owned()
-    }
-
-    pub(crate) fn note_certificate(&self, has_lapsed: bool) {
-        self.0.has_lapsed_certificate.store(has_lapsed, Ordering::Relaxed);
-    }
-
-    /// Says what to do, if this node has no session because its certificate can no longer be renewed.
-    pub(crate) fn lapsed_certificate(&self) -> Option<&'static str> {
-        (self.0.has_lapsed_certificate.load(Ordering::Relaxed) && !self.any()).then_some(LAPSED_CERTIFICATE)
+        "no coordinator is reachable".to_owned()
     }
 
     /// A coordinator that a wrong clock keeps this node from.

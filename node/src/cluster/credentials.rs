@@ -54,6 +54,14 @@ impl Credentials {
         matches!(self, Credentials::Authority { .. })
     }
 
+    /// Whether a join has stored other credentials since these were read.
+    pub(crate) fn are_replaced(&self) -> bool {
+        match self {
+            Credentials::Authority { .. } => false,
+            Credentials::Member { folder, membership } => membership.lock().is_replaced_in(folder),
+        }
+    }
+
     /// Keeps a renewed certificate.
     pub(crate) fn renewed(&self, certificate: String) -> Result<(), LinkError> {
         match self {

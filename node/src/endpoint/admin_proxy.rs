@@ -141,9 +141,6 @@ async fn forward(
         let why = format!("no session with the coordinator at {address}, as {CLOCKS_DIFFER}: {SET_CLOCK}");
         return Err(AdminError::new(ErrorCode::Unreachable, why));
     }
-    if let Some(why) = coordinators.lapsed_certificate() {
-        return Err(AdminError::new(ErrorCode::Unreachable, why));
-    }
     if let Some(address) = coordinators.only_removed().filter(|_| misses.is_empty()) {
         let why = format!(
             "no coordinator responds but the one at {address}, which was removed from the cluster: start the others. \

@@ -336,7 +336,7 @@ fn place(facts: &Facts) -> Finding {
             Level::Warning,
             what,
             format!("node {}; its certificate has expired", node.short()),
-            "a reachable coordinator renews it up to two weeks after expiry; after that, join again",
+            "a reachable coordinator renews it if `pomona nodes` there lists this machine; otherwise join again",
         ),
         (Some(node), true) => good(what, format!("node {}, and a coordinator", node.short())),
         (Some(node), false) => good(what, format!("node {}", node.short())),

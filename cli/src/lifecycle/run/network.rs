@@ -84,7 +84,7 @@ impl Checker {
     }
 
     /// Keeps the result current; never returns.
-    pub(super) async fn watch(mut self, need: impl Fn() -> Option<Need>) {
+    pub(super) async fn watch(&mut self, need: impl Fn() -> Option<Need>) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             self.update(need());
