@@ -46,7 +46,7 @@ pub(crate) async fn run(
         }
         tokio::select! {
             () = sessions.changed.notified() => {}
-            () = tokio::time::sleep(ROUND_INTERVAL) => {}
+            () = pomona_clocks::tick(ROUND_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
     }

@@ -213,9 +213,8 @@ impl SessionContext {
         let mut streams = JoinSet::new();
         let mut reports = self.reporter.latest();
         let mut renewals = tokio::time::interval(RENEWAL_POLL_INTERVAL);
-        let mut disk_polls = tokio::time::interval(DISK_POLL_INTERVAL);
-        let mut spending = tokio::time::interval(USAGE_REPORT_INTERVAL);
-        spending.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut disk_polls = pomona_clocks::ticks(DISK_POLL_INTERVAL);
+        let mut spending = pomona_clocks::ticks(USAGE_REPORT_INTERVAL);
         let mut sent_free_bytes = None;
         let mut sent_batch = None;
         let mut sent_versions = Versions::new();

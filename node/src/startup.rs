@@ -345,6 +345,12 @@ impl Services {
         let lease = self.lease.clone();
         tasks.spawn(lease.run(self.supervisor.clone(), self.stop_writers.clone(), stop.clone()));
         tasks.spawn(notice_sleep(self.coordinators.clone(), stop.clone()));
+        let (keys, coordinators, stopped) = (self.keys.clone(), self.coordinators.clone(), stop.clone());
+        let may_roam = !self.state.on_coordinator;
+        let is_roaming = move || may_roam && keys.role() == Some(MachineRole::Laptop);
+        tasks.spawn(async move {
+            stopped.run_until_cancelled(coordinators.follow_addresses(is_roaming)).await;
+        });
         let (given, configured) = (GivenAddresses::in_state(&config.state), config.coordinators.clone());
         tasks.spawn(self.coordinators.clone().follow_given(given, configured, stop.clone()));
         tasks.spawn(self.coordinators.clone().follow_forgotten_removals(self.stop_writers.clone()));

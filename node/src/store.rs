@@ -106,7 +106,7 @@ impl Store {
                 let (store, results) = (scanning.clone(), results.clone());
                 let _ = tokio::task::spawn_blocking(move || store.maintain(&results)).await;
                 tokio::select! {
-                    () = tokio::time::sleep(RESCAN_INTERVAL) => {}
+                    () = pomona_clocks::tick(RESCAN_INTERVAL) => {}
                     () = scanning.promotions.wake.notified() => {}
                     () = stopped.cancelled() => return,
                 }

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits until a store node is needed, and runs it for as long as it is.
 pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::Result<()> {
     while !(is_needed(config) && has_models(config)) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        pomona_clocks::tick(POLL_INTERVAL).await;
     }
     durable::write(&config.state_folder().store_only_marker(), "")?;
     // The configured ports stay free for a real node.
@@ -31,7 +31,7 @@ pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::R
     };
     let node = Node::start(&without_engine, Some(authority)).await?;
     while is_needed(config) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        pomona_clocks::tick(POLL_INTERVAL).await;
     }
     node.stop().await;
     Ok(())

@@ -83,6 +83,16 @@ pub trait Backend: Send + Sync + 'static {
         Failure::Unreachable { model }
     }
 
+    /// Whether this endpoint rarely looks for its cluster, because that has been unreachable for a while.
+    fn is_away(&self) -> bool {
+        false
+    }
+
+    /// Looks for the cluster at once, and waits briefly for it.
+    fn redial(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     /// The reason for which models or aliases may be missing here. An unknown name then gets an error that clients retry.
     fn why_models_may_be_missing(&self) -> Option<&'static str> {
         None

@@ -39,7 +39,7 @@ pub async fn keep_awake(is_needed: impl Fn() -> bool) {
     while ASSERTION.get().is_some() {
         let is_needed = is_needed();
         update(|assertion, now| assertion.poll(is_needed, now));
-        tokio::time::sleep(POLL_INTERVAL).await;
+        crate::tick(POLL_INTERVAL).await;
     }
     std::future::pending().await
 }

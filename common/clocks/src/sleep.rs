@@ -6,6 +6,8 @@ use crate::{Reading, read};
 
 /// Shortest sleep that counts: readings of awake machines differ by less, and shorter sleep ends no session.
 const MIN_SLEEP: Duration = Duration::from_millis(1500);
+/// The only check that runs more than twice a second while idle. Timers stand still in a sleep, so a longer interval would
+/// keep dead sessions in use for that long after a wake.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Detects sleep by comparing readings; reads no clock itself.
@@ -30,7 +32,7 @@ pub async fn next_wake(watch: &mut SleepWatch) -> Duration {
         if let Some(slept) = watch.look(read()) {
             return slept;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        crate::tick(POLL_INTERVAL).await;
     }
 }
 

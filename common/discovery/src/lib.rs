@@ -6,8 +6,8 @@ mod requery;
 mod sighting;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,9 +21,9 @@ pub use sighting::{PeerId, Sighting};
 /// Destination of mDNS queries over IPv4.
 pub const MDNS_GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)), 5353);
 const SERVICE: &str = "_pomona._udp.local.";
-/// Interval at which the thread checks for its end.
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval at which the daemon's cache is checked.
+/// Time that the daemon has to answer a call.
+const CALL_TIMEOUT: Duration = Duration::from_millis(250);
+/// Interval at which the daemon's cache is checked, and whether a query is due.
 const CACHE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Records that the daemon may keep: it has no bound of its own, and senders choose how long records live. A LAN with
 /// all nodes of the largest cluster has some hundreds.
@@ -44,10 +44,30 @@ pub struct Announcement {
 }
 
 /// Looks for others until it is dropped.
-#[derive(Debug)]
 pub struct Discovery {
-    stop: Arc<AtomicBool>,
+    stop: Arc<Stop>,
     thread: Option<JoinHandle<()>>,
+}
+
+/// Ends the thread's wait for events, by shutting down the daemon that sends them.
+#[derive(Default)]
+struct Stop {
+    is_requested: AtomicBool,
+    daemon: Mutex<Option<ServiceDaemon>>,
+}
+
+impl Stop {
+    fn is_requested(&self) -> bool {
+        self.is_requested.load(Ordering::SeqCst)
+    }
+
+    /// Shuts the running daemon down, and waits for its farewell to the LAN.
+    fn replace_daemon(&self, next: Option<ServiceDaemon>) {
+        let mut daemon = self.daemon.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(Ok(ended)) = std::mem::replace(&mut *daemon, next).map(|daemon| daemon.shutdown()) {
+            let _ = ended.recv_timeout(CALL_TIMEOUT);
+        }
+    }
 }
 
 impl Discovery {
@@ -74,15 +94,15 @@ impl Discovery {
         is_lost: impl Fn() -> bool + Send + 'static,
         mut found: impl FnMut(Sighting) + Send + 'static,
     ) -> std::io::Result<Self> {
-        let stop = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(Stop::default());
         let stopped = stop.clone();
         let thread = std::thread::Builder::new().name("discovery".into()).spawn(move || {
             let _lasting = EndOnPanic;
             let mut last = String::new();
-            while !stopped.load(Ordering::Relaxed) {
+            while !stopped.is_requested() {
                 let why = match watch(cluster, own, &stopped, &is_lost, &mut found) {
-                    Ok(()) => continue,
-                    Err(error) => error.to_string(),
+                    Err(error) if !stopped.is_requested() => error.to_string(),
+                    _ => return,
                 };
                 if why != last {
                     tracing::info!(why, "restarting discovery");
@@ -97,7 +117,8 @@ impl Discovery {
 
 impl Drop for Discovery {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop.is_requested.store(true, Ordering::SeqCst);
+        self.stop.replace_daemon(None);
         if let Some(thread) = self.thread.take() {
             // A panic of the thread has ended the process.
             let _ = thread.join();
@@ -120,15 +141,14 @@ enum DaemonError {
 fn watch(
     cluster: ClusterId,
     own: Option<Announcement>,
-    stopped: &AtomicBool,
+    stopped: &Stop,
     is_lost: &impl Fn() -> bool,
     found: &mut impl FnMut(Sighting),
 ) -> Result<(), DaemonError> {
     let daemon = ServiceDaemon::new()?;
+    stopped.replace_daemon(Some(daemon.clone()));
     let outcome = announce_and_browse(&daemon, cluster, own, stopped, is_lost, found);
-    if let Ok(ended) = daemon.shutdown() {
-        let _ = ended.recv_timeout(STOP_POLL_INTERVAL);
-    }
+    stopped.replace_daemon(None);
     outcome
 }
 
@@ -136,7 +156,7 @@ fn announce_and_browse(
     daemon: &ServiceDaemon,
     cluster: ClusterId,
     own: Option<Announcement>,
-    stopped: &AtomicBool,
+    stopped: &Stop,
     is_lost: &impl Fn() -> bool,
     found: &mut impl FnMut(Sighting),
 ) -> Result<(), DaemonError> {
@@ -150,8 +170,8 @@ fn announce_and_browse(
     let mut events = daemon.browse(SERVICE)?;
     let (began, mut requery) = (Instant::now(), Requery::default());
     let mut weighed = Instant::now();
-    while !stopped.load(Ordering::Relaxed) {
-        match events.recv_timeout(STOP_POLL_INTERVAL) {
+    while !stopped.is_requested() {
+        match events.recv_deadline(weighed + CACHE_CHECK_INTERVAL) {
             Ok(ServiceEvent::ServiceResolved(service)) => {
                 for sighting in sighting::of(&service) {
                     if sighting.cluster == cluster {
@@ -185,7 +205,7 @@ fn announce_and_browse(
 
 /// Records in the daemon's cache.
 fn records(metrics: &Receiver<mdns_sd::Metrics>) -> i64 {
-    let metrics = metrics.recv_timeout(STOP_POLL_INTERVAL).unwrap_or_default();
+    let metrics = metrics.recv_timeout(CALL_TIMEOUT).unwrap_or_default();
     let kinds = ["cached-ptr", "cached-srv", "cached-addr", "cached-txt", "cached-nsec", "cached-subtype"];
     kinds.iter().filter_map(|kind| metrics.get(*kind)).sum()
 }

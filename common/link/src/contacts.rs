@@ -16,6 +16,10 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF_KNOWN: Duration = Duration::from_secs(1);
 /// The same for one that answers and then refuses.
 const MAX_BACKOFF_REFUSED: Duration = Duration::from_secs(3);
+/// Time without a sign of any coordinator after which a roaming process counts as away.
+const AWAY_AFTER: Duration = Duration::from_secs(60);
+/// Time from one dial of an address to the next while away. A dial that gets no answer sends about 7 kB.
+const AWAY_DIAL_INTERVAL: Duration = Duration::from_secs(30);
 /// An address that answers twice within this time fails after the handshake, and is retried as if it had not answered.
 const FLAPPING_WINDOW: Duration = Duration::from_secs(10);
 /// Longest wait for a hint.
@@ -59,6 +63,10 @@ pub struct Contacts {
     hint_dialled: Option<Duration>,
     /// The cluster's last list.
     named: Vec<(u64, SocketAddr)>,
+    /// Whether this machine is expected to leave its coordinators for days, as a laptop is.
+    is_roaming: bool,
+    /// Time of the last sign that a coordinator may be in reach.
+    last_sign: Duration,
 }
 
 impl Contacts {
@@ -149,6 +157,7 @@ impl Contacts {
     /// Records the outcome of a dial, with the coordinator that answered, if any. Returns `false` when no dial was
     /// pending: an earlier session ended.
     pub fn dialled(&mut self, address: SocketAddr, answered: Option<u64>, now: Duration) -> bool {
+        let is_away = self.is_away(now);
         let Some(contact) = self.contacts.get_mut(&address).filter(|contact| contact.dialling) else {
             return false;
         };
@@ -169,7 +178,10 @@ impl Contacts {
             Source::Cluster | Source::Given | Source::Configured if answered.is_some() => MAX_BACKOFF_REFUSED,
             Source::Cluster | Source::Given | Source::Configured => MAX_BACKOFF_KNOWN,
         };
-        contact.next = now + (INITIAL_BACKOFF * 2u32.pow(contact.failures.min(12))).min(longest);
+        let backoff = (INITIAL_BACKOFF * 2u32.pow(contact.failures.min(12))).min(longest);
+        let least =
+            if is_away { AWAY_DIAL_INTERVAL - limits::QUIC_HANDSHAKE_TIMEOUT } else { Duration::ZERO };
+        contact.next = now + backoff.max(least);
         // An address that was in use when the cluster replaced it.
         let is_outdated = contact.source == Source::Cluster
             && answered.is_none()
@@ -179,6 +191,28 @@ impl Contacts {
             self.contacts.remove(&address);
         }
         true
+    }
+
+    pub fn set_roaming(&mut self, is_roaming: bool) {
+        self.is_roaming = is_roaming;
+    }
+
+    /// Whether addresses are dialled rarely, because no coordinator has been in reach for a while.
+    pub fn is_away(&self, now: Duration) -> bool {
+        self.is_roaming && self.live.is_empty() && now >= self.last_sign + AWAY_AFTER
+    }
+
+    /// Records a sign that a coordinator may be in reach, which ends the time away.
+    pub fn note_sign(&mut self, now: Duration) {
+        self.hurry(now);
+        self.last_sign = now;
+    }
+
+    /// Has every address dialled once now, if this process is away.
+    pub fn hurry(&mut self, now: Duration) {
+        if self.is_away(now) {
+            self.contacts.values_mut().for_each(|contact| contact.next = contact.next.min(now));
+        }
     }
 
     /// Addresses of all coordinators, without hints that never answered.
@@ -291,6 +325,52 @@ mod tests {
             }
         }
         assert!((15..=30).contains(&dials), "{dials} dials");
+    }
+
+    /// The seconds at which a silent address is dialled, if each dial takes until its timeout.
+    fn dials_in(seconds: std::ops::Range<u32>, contacts: &mut Contacts) -> Vec<u32> {
+        let (mut dials, mut timeout) = (Vec::new(), None);
+        for second in seconds {
+            let now = SECOND * second;
+            if timeout.take_if(|at| *at <= now).is_some() {
+                contacts.dialled(address(1), None, now);
+            }
+            if contacts.next_dial(now).is_some() {
+                dials.push(second);
+                timeout = Some(now + limits::QUIC_HANDSHAKE_TIMEOUT);
+            }
+        }
+        assert_eq!(timeout, None, "the range ends within a dial");
+        dials
+    }
+
+    fn with_silent_coordinator(is_roaming: bool) -> Contacts {
+        let mut contacts = Contacts::default();
+        contacts.set_roaming(is_roaming);
+        contacts.learn(address(1), Source::Cluster, Some(1), Duration::ZERO);
+        assert_eq!(dials_in(0..60, &mut contacts).len(), 15);
+        contacts
+    }
+
+    #[test]
+    fn an_away_laptop_dials_rarely_until_a_request_or_a_sign() {
+        let mut contacts = with_silent_coordinator(true);
+        assert_eq!(dials_in(60..160, &mut contacts), [60, 90, 120, 150]);
+
+        contacts.hurry(SECOND * 160);
+        assert_eq!(dials_in(160..200, &mut contacts), [160, 190]);
+
+        contacts.note_sign(SECOND * 200);
+        assert_eq!(dials_in(200..212, &mut contacts), [200, 204, 208]);
+    }
+
+    #[test]
+    fn other_machines_and_connected_laptops_keep_dialling() {
+        let mut connected = with_silent_coordinator(true);
+        connected.began(2);
+        for mut contacts in [with_silent_coordinator(false), connected] {
+            assert_eq!(dials_in(60..160, &mut contacts).len(), 25);
+        }
     }
 
     #[test]

@@ -105,7 +105,9 @@ impl GivenAddresses {
                 learn(&addresses);
                 learnt = addresses;
             }
-            if let Ok(Some((name, found))) = tokio::time::timeout(FILE_POLL_INTERVAL, lookups.recv()).await {
+            if let Ok(Some((name, found))) =
+                tokio::time::timeout_at(pomona_clocks::next_tick(FILE_POLL_INTERVAL), lookups.recv()).await
+            {
                 names.looked_up(&name, found, began.elapsed());
             }
         }

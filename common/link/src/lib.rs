@@ -77,6 +77,6 @@ pub use paths::{FasterPath, Paths};
 pub use purpose::Purpose;
 pub use renew::Renewing;
 pub use reset::ResetKey;
-pub use send_probe::{SendError, any_port_toward, attached_networks, probe_send};
+pub use send_probe::{SendError, any_port_toward, attached_networks, own_addresses, probe_send};
 pub use session::{FrameReceiver, FrameSender, Session};
 pub use token::JoinToken;

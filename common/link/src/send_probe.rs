@@ -68,6 +68,12 @@ pub fn attached_networks() -> Vec<(Ipv4Addr, u8)> {
     ipv4.collect()
 }
 
+/// All addresses of this machine's working interfaces, also those of a VPN.
+pub fn own_addresses() -> Vec<std::net::IpAddr> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    interfaces.iter().filter(|one| one.is_oper_up() || one.is_p2p()).map(if_addrs::Interface::ip).collect()
+}
+
 /// Sends one datagram from a new socket, without waiting. Success does not mean that it arrived.
 ///
 /// # Errors

@@ -336,7 +336,7 @@ async fn silence(connection: &quinn::Connection) {
     let received = || connection.stats().udp_rx.datagrams;
     let (mut last, mut silent) = (received(), 0);
     while silent < SILENCE_CHECKS {
-        tokio::time::sleep(Line::of(connection.rtt()).silence() / SILENCE_CHECKS).await;
+        pomona_clocks::tick(Line::of(connection.rtt()).silence() / SILENCE_CHECKS).await;
         let now = received();
         silent = if now == last { silent + 1 } else { 0 };
         last = now;

@@ -26,7 +26,7 @@ use pomona_common::lasting::EndOnPanic;
 use pomona_common::limits;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::TypeConfig;
 use crate::network::{Caller, RpcKind};
@@ -127,6 +127,7 @@ pub(crate) async fn run(
     is_hung.store(false, Ordering::Relaxed);
     let started = Instant::now();
     let mut heartbeats = JoinSet::new();
+    let mut changes = raft.server_metrics();
     // Asks Raft's core each time, so that a leader whose disk hangs falls silent and is replaced.
     while let Some(standing) =
         watch_for_hang(Standing::read(&raft, started), HANG_CHECK_INTERVAL, &is_hung).await
@@ -136,6 +137,12 @@ pub(crate) async fn run(
             send_heartbeats(&standing, &caller, &mut heartbeats);
         }
         let may_elect = !*is_catching_up.borrow();
+        if standing.role == ServerState::Leader && standing.members == [id] {
+            // A change of members ends the wait, so that a new one gets its first heartbeat in time.
+            let _ = timeout_at(pomona_clocks::next_tick(HANG_CHECK_INTERVAL), changes.changed()).await;
+            continue;
+        }
+
         let mut pause = HEARTBEAT_INTERVAL;
         if may_elect && let Some(left) = standing.election_in(id) {
             if left.is_zero() {

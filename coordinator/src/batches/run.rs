@@ -35,7 +35,7 @@ use pomona_common::{BatchId, limits};
 use pomona_decide::{BatchCommand, JobRecord};
 use pomona_raft::Replica;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
 use crate::activity::job_waits::Reasons;
@@ -67,7 +67,7 @@ pub(crate) fn start(
                 if replica.is_leader() {
                     lead(Context::new(backend.clone(), blobs.clone(), peers.clone(), members.clone())).await;
                 }
-                sleep(POLL_INTERVAL).await;
+                pomona_clocks::tick(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -106,7 +106,7 @@ async fn lead(context: Arc<Context>) {
             }
         }
         waits.retain(|number| unfinished.contains(&number));
-        if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
+        if let Ok(Err(_)) = timeout_at(pomona_clocks::next_tick(POLL_INTERVAL), changes.changed()).await {
             return;
         }
     }
@@ -124,7 +124,7 @@ fn no_place() -> String {
 async fn observe(backend: &CoordinatorBackend, members: &Mutex<Members>) {
     loop {
         members.lock().observe(&backend.replica.known(), &backend.sessions);
-        sleep(OBSERVE_INTERVAL).await;
+        pomona_clocks::tick(OBSERVE_INTERVAL).await;
     }
 }
 
@@ -144,7 +144,7 @@ async fn measure_paces(backend: &CoordinatorBackend) {
 /// Lets every coordinator name the reasons that the leader has noted.
 async fn share_waits(backend: &CoordinatorBackend, peers: &Peers) {
     loop {
-        sleep(OBSERVE_INTERVAL).await;
+        pomona_clocks::tick(OBSERVE_INTERVAL).await;
         if backend.replica.is_leader() {
             peers.job_waits().replace(backend.job_waits.all());
             continue;
@@ -169,7 +169,7 @@ async fn waits_of_leader(replica: &Replica, peers: &Peers) -> Option<Reasons> {
 /// Deletes files and jobs that are past their retention.
 async fn prune(replica: &Replica) {
     loop {
-        sleep(PRUNE_INTERVAL).await;
+        pomona_clocks::tick(PRUNE_INTERVAL).await;
         let now_s = settled_s();
         if replica.known().batches.needs_pruning(now_s)
             && replica.is_leader()

@@ -7,6 +7,7 @@ use std::time::Duration;
 use pomona_decide::{Command, Reply, next_member_change};
 use pomona_raft::Replica;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinators::address::reachable;
@@ -48,7 +49,7 @@ pub(crate) async fn follow_records(replica: Replica, stop: CancellationToken) {
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(MEMBER_CHECK_INTERVAL) => {}
+            () = pomona_clocks::tick(MEMBER_CHECK_INTERVAL) => {}
             changed = state.changed() => if changed.is_err() { return },
             () = stop.cancelled() => return,
         }
@@ -58,15 +59,15 @@ pub(crate) async fn follow_records(replica: Replica, stop: CancellationToken) {
 /// Keeps this coordinator's record up to date: its address may change at any time.
 pub(crate) async fn announce(replica: Replica, own: Announcement, peers: Peers, stop: CancellationToken) {
     loop {
-        let wait = match announce_once(&replica, &own, &peers).await {
+        let next = match announce_once(&replica, &own, &peers).await {
             Some(why) => {
                 tracing::warn!(why, lasting = true, "the cluster refused this coordinator's address");
-                REFUSAL_BACKOFF
+                Instant::now() + REFUSAL_BACKOFF
             }
-            None => MEMBER_CHECK_INTERVAL,
+            None => pomona_clocks::next_tick(MEMBER_CHECK_INTERVAL),
         };
         tokio::select! {
-            () = tokio::time::sleep(wait) => {}
+            () = tokio::time::sleep_until(next) => {}
             () = stop.cancelled() => return,
         }
     }

@@ -147,7 +147,7 @@ impl Peers {
             let answers = join_all(self.peers().into_iter().map(ask)).await;
             self.table().removals = answers.into_iter().flatten().collect();
 
-            tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+            pomona_clocks::tick(REMOVAL_POLL_INTERVAL).await;
         }
     }
 
@@ -163,7 +163,7 @@ impl Peers {
     pub(crate) async fn poll_offers(self) {
         loop {
             self.refresh_offers().await;
-            tokio::time::sleep(OFFER_POLL_INTERVAL).await;
+            pomona_clocks::tick(OFFER_POLL_INTERVAL).await;
         }
     }
 
@@ -415,6 +415,6 @@ fn refuse_removed(session: &Session) {
 
 async fn removed(replica: &Replica, peer: u64) {
     while !is_removed(replica, peer) {
-        tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
+        pomona_clocks::tick(REMOVAL_CHECK_INTERVAL).await;
     }
 }

@@ -107,7 +107,7 @@ impl OwnRemoval {
             };
             self.change(|removal| Evidence { state: &state, own, is_needed, in_quorum }.judge(removal));
 
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            pomona_clocks::tick(CHECK_INTERVAL).await;
         }
     }
 

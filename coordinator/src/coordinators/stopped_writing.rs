@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// Interval between checks whether this coordinator has stopped.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between calls to the others. A stopped coordinator admits a revoked key for about this long.
 const PEER_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before the databases are reopened. It doubles while the disk keeps failing.
@@ -29,7 +29,7 @@ async fn next_stop(replica: &Replica) -> String {
         if let Some(why) = replica.stopped() {
             return why;
         }
-        sleep(POLL_INTERVAL).await;
+        pomona_clocks::tick(POLL_INTERVAL).await;
     }
 }
 
@@ -63,20 +63,20 @@ async fn follow_leader(replica: &Replica) {
         if let Err(error) = replica.copy_leaders_state().await {
             tracing::warn!(%error, lasting = true, "cannot copy the leader's state, so keys here may be out of date");
         }
-        sleep(PEER_INTERVAL).await;
+        pomona_clocks::tick(PEER_INTERVAL).await;
     }
 }
 
 async fn check_peers(replica: &Replica) {
     loop {
-        sleep(PEER_INTERVAL).await;
+        pomona_clocks::tick(PEER_INTERVAL).await;
         replica.check_peers().await;
     }
 }
 
 async fn check_health(replica: &Replica) {
     loop {
-        sleep(PEER_INTERVAL).await;
+        pomona_clocks::tick(PEER_INTERVAL).await;
         replica.check_health().await;
     }
 }

@@ -60,7 +60,7 @@ impl Gatherer {
         let mut unread: Vec<(Source, io::Error)> = Vec::new();
         loop {
             let _logged = self.ledger.call(pomona_ledger::Ledger::check_room).await;
-            tokio::time::sleep(ROUND_INTERVAL).await;
+            pomona_clocks::tick(ROUND_INTERVAL).await;
             let members = self.sources().concat();
             for (source, _) in unread {
                 // Rented machines always go offline before their lease ends.

@@ -73,8 +73,7 @@ pub(crate) fn learn(access: &Access, replica: &Replica) {
 /// Reports the keys' usage here to the cluster until `stop` is cancelled. Failed reports are repeated.
 pub(crate) async fn report_usage(replica: Replica, access: Access, stop: CancellationToken) {
     let ingress = IngressId::Coordinator(replica.number());
-    let mut ticks = tokio::time::interval(USAGE_REPORT_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = pomona_clocks::ticks(USAGE_REPORT_INTERVAL);
     loop {
         let is_last = tokio::select! {
             _ = ticks.tick() => false,

@@ -50,7 +50,7 @@ pub(crate) async fn run(endpoint: Arc<Endpoint>, replica: Replica, sessions: Arc
                 });
             }
         }
-        tokio::time::sleep(DIAL_INTERVAL).await;
+        pomona_clocks::tick(DIAL_INTERVAL).await;
     }
 }
 

@@ -14,6 +14,7 @@ mod macos;
 use macos as system;
 mod open_files;
 mod pmset;
+mod poll_schedule;
 #[cfg(any(test, target_os = "macos"))]
 mod power_channels;
 mod processes;
@@ -32,6 +33,7 @@ pub use host_name::{bonjour_name, certified_names, host_name};
 pub use kills::{KillCause, KillTally};
 pub use open_files::allow_open_files;
 pub use pmset::PowerSupply;
+pub use poll_schedule::note_work;
 pub use processes::ProcessScope;
 pub use sensor::Sensor;
 

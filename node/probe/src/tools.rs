@@ -10,13 +10,13 @@ use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::conditions::Conditions;
 
 use crate::pmset::{self, PowerSupply};
+use crate::poll_schedule::{self, Scope};
 use crate::sensor::RawValues;
 use crate::tool_output::ToolOutput;
 
 /// The programs take tens of milliseconds. One that hangs must not hold up a start.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Age after which a round's readings are dropped.
+/// Age after which the readings are dropped: the thread hangs.
 const MAX_READING_AGE: Duration = Duration::from_secs(30);
 /// Searched last: some shells have a `PATH` without `/usr/sbin`.
 const SYSTEM_FOLDERS: &str = "/usr/bin:/bin:/usr/sbin";
@@ -109,37 +109,43 @@ fn lock(round: &Mutex<Round>) -> MutexGuard<'_, Round> {
 
 fn poll(latest: &Weak<Mutex<Round>>) {
     let _lasting = EndOnPanic;
+    let (mut tools, mut failed) = (ToolOutput::default(), BTreeSet::new());
+    let (mut scope, mut all_read_at) = (Scope::All, Instant::now());
+
     while let Some(latest) = latest.upgrade() {
-        let round = run_round();
-        *lock(&latest) = round;
+        let supply_before = pmset::battery(&tools.battery).0;
+        tools.battery = run(&mut failed, "pmset", &["-g", "batt"]);
+        // Each supply has its own setting of the low power mode.
+        if scope == Scope::All || pmset::battery(&tools.battery).0 != supply_before {
+            read_all_but_battery(&mut tools, &mut failed);
+            all_read_at = Instant::now();
+        }
+
+        *lock(&latest) = Round {
+            ended: Some(Instant::now()),
+            conditions: tools.conditions(),
+            raw_values: tools.raw_values(),
+            failed: std::mem::take(&mut failed),
+        };
         drop(latest);
-        std::thread::sleep(POLL_INTERVAL);
+        scope = poll_schedule::wait(all_read_at);
     }
 }
 
-fn run_round() -> Round {
-    let mut failed = BTreeSet::new();
-    let mut run = |program: &'static str, arguments: &[&str]| {
-        output(program, arguments).unwrap_or_else(|| {
-            failed.insert(program);
-            String::new()
-        })
-    };
-    let tools = ToolOutput {
-        battery: run("pmset", &["-g", "batt"]),
-        settings: run("pmset", &["-g"]),
-        assertions: run("pmset", &["-g", "assertions"]),
-        input: run("ioreg", &["-c", "IOHIDSystem", "-d", "4"]),
-        camera: run("ioreg", &["-r", "-k", "FrontCameraStreaming"]),
-        root: run("ioreg", &["-n", "Root", "-d", "1"]),
-        processes: run("ps", &["-A", "-o", "%cpu=", "-o", "ucomm="]),
-    };
-    Round {
-        ended: Some(Instant::now()),
-        conditions: tools.conditions(),
-        raw_values: tools.raw_values(),
-        failed,
-    }
+fn read_all_but_battery(tools: &mut ToolOutput, failed: &mut BTreeSet<&'static str>) {
+    tools.settings = run(failed, "pmset", &["-g"]);
+    tools.assertions = run(failed, "pmset", &["-g", "assertions"]);
+    tools.input = run(failed, "ioreg", &["-c", "IOHIDSystem", "-d", "4"]);
+    tools.camera = run(failed, "ioreg", &["-r", "-k", "FrontCameraStreaming"]);
+    tools.root = run(failed, "ioreg", &["-n", "Root", "-d", "1"]);
+    tools.processes = run(failed, "ps", &["-A", "-o", "%cpu=", "-o", "ucomm="]);
+}
+
+fn run(failed: &mut BTreeSet<&'static str>, program: &'static str, arguments: &[&str]) -> String {
+    output(program, arguments).unwrap_or_else(|| {
+        failed.insert(program);
+        String::new()
+    })
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! The coordinators that this node knows. Follows their addresses, sessions and catalogues.
 
+mod away;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -119,7 +121,10 @@ impl Coordinators {
 
     /// Follows `--forget-removals` until the stop. That command waits for the outcome, and the next dial may be far off.
     pub(crate) async fn follow_forgotten_removals(self, stopped: CancellationToken) {
-        while tokio::time::timeout(REMOVALS_POLL_INTERVAL, stopped.cancelled()).await.is_err() {
+        while tokio::time::timeout_at(pomona_clocks::next_tick(REMOVALS_POLL_INTERVAL), stopped.cancelled())
+            .await
+            .is_err()
+        {
             let facts = self.0.facts.lock();
             self.0.removals.send_if_modified(|removals| removals.follow_operator(&facts));
         }
@@ -174,7 +179,7 @@ impl Coordinators {
         for session in self.0.sessions.lock().values() {
             session.close("the node's machine slept");
         }
-        self.0.contacts_changed.notify_one();
+        self.note_sign();
     }
 
     /// A coordinator whose network paths are due for measurement, and its addresses, the one in use first.
@@ -237,6 +242,11 @@ impl Coordinators {
                 addresses.insert(address);
             }
         };
+
+        // A coordinator that refuses this node is in reach, and an operator may be about to mend the cause.
+        if matches!(error, Some(LinkError::Refused(_) | LinkError::ClocksDiffer(_))) {
+            self.note_sign();
+        }
 
         let refusal = error.and_then(|error| NodeRefusal::in_message(&error.to_string()));
         note(&self.0.wrong_clocks, matches!(error, Some(LinkError::ClocksDiffer(_))));
@@ -426,14 +436,14 @@ impl Coordinators {
     pub(crate) fn hint(&self, number: u64, address: SocketAddr) {
         let now = self.now();
         self.contacts().learn(address, Source::Hint, Some(number), now);
-        self.0.contacts_changed.notify_one();
+        self.note_sign();
     }
 
     /// Records an address that dialled this node. It is a hint, because it lasts only as long as a router's mapping.
     pub(crate) fn dial_back(&self, caller: Caller) {
         let now = self.now();
         self.contacts().learn(caller.address, Source::Hint, caller.coordinator, now);
-        self.0.contacts_changed.notify_one();
+        self.note_sign();
     }
 
     pub(crate) fn next_dial(&self) -> Option<SocketAddr> {
@@ -490,6 +500,7 @@ impl Drop for SessionGuard {
             // Answers that come through the session hold handles of it.
             session.close("the node closed the session");
         }
+        self.coordinators.note_sign();
         self.coordinators.contacts().ended(self.peer);
         self.coordinators.0.contacts_changed.notify_one();
     }

@@ -208,7 +208,10 @@ impl Keys {
     /// start.
     pub(crate) async fn run(self, stopped: CancellationToken) {
         loop {
-            let is_last = tokio::time::timeout(KEY_WRITE_INTERVAL, stopped.cancelled()).await.is_ok();
+            let is_last =
+                tokio::time::timeout_at(pomona_clocks::next_tick(KEY_WRITE_INTERVAL), stopped.cancelled())
+                    .await
+                    .is_ok();
             // A rented machine that leaves destroys its folder, and has nothing to keep.
             if let Some((path, on_disk)) = self.unwritten()
                 && !(is_last && self.role() == Some(MachineRole::Rented))

@@ -102,6 +102,7 @@ async fn forward(
     let query = is_query.then(|| StreamRequest::AdminQuery(call.path.clone()));
     let request = StreamRequest::Admin(Box::new(call));
 
+    coordinators.redial().await;
     let mut budget = FAILOVER_TIMEOUT;
     let (mut misses, mut tried) = (Vec::new(), Vec::new());
     // Listed anew each time: a coordinator may have reconnected during the wait for another.

@@ -99,6 +99,14 @@ impl Backend for NodeBackend {
         self.ingress.unreachable_failure(model)
     }
 
+    fn is_away(&self) -> bool {
+        self.ingress.coordinators.is_away()
+    }
+
+    async fn redial(&self) {
+        self.ingress.coordinators.redial().await;
+    }
+
     fn why_models_may_be_missing(&self) -> Option<&'static str> {
         self.ingress.why_models_may_be_missing()
     }

@@ -62,6 +62,7 @@ impl BatchProxy {
 
     /// Finds a coordinator that accepts the call, the nearest first.
     async fn offer(&self, request: &StreamRequest) -> Result<AcceptedCall, ErrorReply> {
+        self.coordinators.hurry();
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         while !self.coordinators.any() && Instant::now() < deadline {
             tokio::time::sleep(CONNECT_POLL_INTERVAL).await;

@@ -25,7 +25,7 @@ use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Effort, Failure, Fallback, ModelName, NodeId, Request,
     SamplingDefaults, SamplingOverrides, ShedLevel, Slo, SloSet, TextRequest, Truncation,
 };
-use pomona_dispatch::{GrantedStream, Targets, Waiting, soonest_retry};
+use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_node_decide::offload::{LocalEngine, is_unmarked};
 use pomona_node_decide::turns::is_editor;
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, attempts};
@@ -51,7 +51,7 @@ pub(crate) struct Ingress {
     instructions: watch::Receiver<Instructions>,
     pub(crate) offload: Offload,
     pub(crate) share: ShareGate,
-    coordinators: Coordinators,
+    pub(super) coordinators: Coordinators,
     standby: Standby,
     keys: Keys,
     kv_sources: Arc<KvSources>,
@@ -286,7 +286,22 @@ impl Targets for Ingress {
         request: &Request,
         avoid: &[IngressTarget],
     ) -> Result<(IngressTarget, GrantedStream), Failure> {
-        selection::select(self, request, avoid).await
+        loop {
+            let selected = selection::select(self, request, avoid).await;
+            let is_back = match &selected {
+                Ok(_) => false,
+                Err(failure) if fails_everywhere(failure) => false,
+                // The request is held, and a slot here may come free sooner than a coordinator answers.
+                Err(Failure::Overloaded { .. }) => {
+                    self.coordinators.hurry();
+                    false
+                }
+                Err(_) => self.coordinators.redial().await,
+            };
+            if !is_back {
+                return selected;
+            }
+        }
     }
 
     fn awaits_silent_target(&self) -> bool {

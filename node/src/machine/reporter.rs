@@ -14,9 +14,9 @@ use pomona_common::{LengthRefusals, ModelName};
 use pomona_probe::{Probe, ProcessScope};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::machine::has_work;
 use crate::supervisor::{EngineView, ProcessTree, Supervisor};
 use crate::weights::fetcher::Fetcher;
 
@@ -59,7 +59,8 @@ impl Reporter {
         let reporter = Self { latest, ingress_stats: ingress_stats.clone() };
         tasks.spawn(async move {
             let mut sensors = Sensors { probe, absurd: 0, failed_tools: BTreeSet::new() };
-            let (mut machine, mut read_at) = (sensors.read(&supervisor), Instant::now());
+            let mut machine = sensors.read(&supervisor);
+            let mut next_reading = pomona_clocks::next_tick(interval);
             for sequence in 1.. {
                 let news = News::of(&engine.borrow());
                 let mut report = report(sequence, machine.clone(), &engine, &ingress_stats);
@@ -86,8 +87,9 @@ impl Reporter {
 
                 // Sensors keep their interval: power is an average over it.
                 tokio::select! {
-                    () = tokio::time::sleep_until(read_at + interval) => {
-                        (machine, read_at) = (sensors.read(&supervisor), Instant::now());
+                    () = tokio::time::sleep_until(next_reading) => {
+                        machine = sensors.read(&supervisor);
+                        next_reading = pomona_clocks::next_tick(interval);
                     }
                     true = news.changes(&mut engine) => {}
                     () = stopped.cancelled() => return,
@@ -142,6 +144,9 @@ impl Sensors {
         let (serves, pid) = {
             let view = supervisor.view();
             let view = view.borrow();
+            if has_work(&view) {
+                pomona_probe::note_work();
+            }
             (view.serves, view.pid)
         };
         let served = serves.map(ProcessScope::WithChildren);

@@ -179,7 +179,7 @@ impl Lease {
         while over < EXPIRY_GRACE_POLLS {
             tokio::select! {
                 () = self.0.end_requested.notified() => return,
-                () = tokio::time::sleep(EXPIRY_POLL_INTERVAL) => {}
+                () = pomona_clocks::tick(EXPIRY_POLL_INTERVAL) => {}
             }
             let known = self.poll_term();
             let is_over = known.ends_s.is_some_and(|ends_s| pomona_clocks::settled_s() >= ends_s);

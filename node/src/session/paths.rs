@@ -26,7 +26,7 @@ pub(crate) async fn watch(
     stopped: CancellationToken,
 ) {
     let _lasting = EndOnPanic;
-    while stopped.run_until_cancelled(tokio::time::sleep(PATH_POLL_INTERVAL)).await.is_some() {
+    while stopped.run_until_cancelled(pomona_clocks::tick(PATH_POLL_INTERVAL)).await.is_some() {
         while let Some((peer, addresses)) = coordinators.paths_due() {
             if addresses.len() < 2 {
                 continue;

@@ -51,8 +51,8 @@ pub(crate) async fn keep_sessions(
                 };
                 if !failed {
                     tracing::info!(%address, %error, "session with coordinator ended");
-                } else if coordinators.any() && !coordinators.contacts().has_peer(address) {
-                    // A given address may serve on another network only.
+                } else if coordinators.is_away() || (coordinators.any() && !coordinators.contacts().has_peer(address)) {
+                    // A holiday is no news, and a given address may serve on another network only.
                     tracing::debug!(%address, %error, "cannot reach the coordinator");
                 } else if last_logged.is_none_or(|at| at.elapsed() > UNREACHABLE_LOG_INTERVAL) {
                     last_logged = Some(Instant::now());

@@ -36,6 +36,8 @@ use crate::store::{Store, Versions};
 
 /// Interval between requests for the engine's report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// Time that the engine has for its report before the node's own is sent.
+const REPORT_LEAD: Duration = Duration::from_millis(250);
 /// Interval at which a waiting target looks for the end of a turn.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -112,8 +114,7 @@ impl Actor {
         let gpu_limit = probe.early().await;
         self.on_probed(gpu_limit);
         let mut stored = self.models.stored_versions();
-        let mut ticks = tokio::time::interval(REPORT_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = pomona_clocks::early_ticks(REPORT_EVERY, REPORT_LEAD);
         let mut turn_polls = tokio::time::interval(TURN_POLL_INTERVAL);
         turn_polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -222,6 +223,8 @@ impl Actor {
         events: mpsc::Sender<GenerationEvent>,
         stop_signal: StopSignal,
     ) {
+        pomona_probe::note_work();
+
         // A planned model that this node had given up, or failed to load a while ago, returns with a request.
         if self.models.on_request(&request) {
             self.reconcile();

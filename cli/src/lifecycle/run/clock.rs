@@ -33,6 +33,6 @@ pub(super) async fn watch(state: &Path) {
                 tracing::debug!(%error, "the clock's setting is not recorded");
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        pomona_clocks::tick(POLL_INTERVAL).await;
     }
 }

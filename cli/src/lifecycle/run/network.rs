@@ -86,7 +86,7 @@ impl Checker {
     /// Keeps the result current; never returns.
     pub(super) async fn watch(&mut self, need: impl Fn() -> Option<Need>) {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            pomona_clocks::tick(POLL_INTERVAL).await;
             self.update(need());
         }
     }

@@ -25,6 +25,6 @@ pub(super) async fn follow(file: Option<&Path>, node: Option<&Node>) {
             }
             applied = Some(text);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        pomona_clocks::tick(POLL_INTERVAL).await;
     }
 }

@@ -72,3 +72,10 @@ pub(crate) fn find_model_for<B: Backend>(
     let chosen = usual_model(backend, &caller.models.clone().unwrap_or_default());
     chosen.map_or(found, |model| Ok((model, class)))
 }
+
+/// Gives an endpoint that is away a moment to reach its cluster, if it cannot answer for this name alone.
+pub(crate) async fn redial_if_missing<B: Backend>(backend: &B, caller: &Caller, name: &str) {
+    if backend.is_away() && find_model_for(backend, caller, name).is_err() {
+        backend.redial().await;
+    }
+}

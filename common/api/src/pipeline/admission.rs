@@ -14,7 +14,7 @@ use tracing::field::display;
 
 use crate::access::Caller;
 use crate::access::pools::{named_nodes, narrowed};
-use crate::backend::default_model::find_model_for;
+use crate::backend::default_model::{find_model_for, redial_if_missing};
 use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::answer_plan::starter;
@@ -57,6 +57,7 @@ pub(crate) async fn begin<B: Backend>(
 ) -> Result<Running, Refusal> {
     let began = Instant::now();
     let mut request = fill::with_model(&**backend, caller, request).await?;
+    redial_if_missing(&**backend, caller, &request.model).await;
     let (model, (class, class_reason)) =
         authorize(&**backend, (endpoint, &request), caller, headers, classified)?;
     let (pools, only_nodes) = (narrowed(caller.reach(), headers)?, named_nodes(headers)?);

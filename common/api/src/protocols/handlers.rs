@@ -10,7 +10,7 @@ use tracing::Instrument;
 
 use crate::access::Caller;
 use crate::access::response_store::CallerStore;
-use crate::backend::default_model::find_model_for;
+use crate::backend::default_model::{find_model_for, redial_if_missing};
 use crate::backend::{Backend, caller_id};
 use crate::http::error::{self, Dialect, ErrorReply, Refusal};
 use crate::pipeline::admission::begin;
@@ -130,6 +130,7 @@ pub(crate) async fn count_tokens<B: Backend>(
         let (mut request, mut lease) = body.parse(messages::parse).await?;
         client::use_fallback_model(&**backend, &mut request, headers);
         lease.shrink_to(&request);
+        redial_if_missing(&**backend, caller, &request.model).await;
         let (model, _) = find_model_for(&**backend, caller, &request.model)?;
         caller.may_ask(&model.name)?;
         let _ticket = backend.access().begin(caller, &model.name)?;

@@ -22,6 +22,7 @@ use super::spread::{PartTemplate, Spread};
 use super::summary::Summary;
 use super::{inputs, instruction, rerank};
 use crate::access::{Caller, KeyReservation};
+use crate::backend::default_model::redial_if_missing;
 use crate::backend::naming::find_model;
 use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::{Dialect, ErrorReply, Refusal};
@@ -154,6 +155,7 @@ async fn answer<B: Backend>(
     if request.is_model_implied {
         request.completion.model = rerank::implied_model(&**backend, call.caller)?;
     }
+    redial_if_missing(&**backend, call.caller, &request.completion.model).await;
     let (model, alias) = find_model(&**backend, &call.caller.model_name(&request.completion.model))?;
     if model.digests.is_adopted() {
         let outcome = Box::pin(forward(backend, call, (request, body_bytes, lease), labels)).await?;

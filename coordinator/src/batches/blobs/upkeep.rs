@@ -48,7 +48,7 @@ pub(super) async fn run(blobs: &Blobs) {
     let mut upkeep = Upkeep::default();
     let (mut handled, mut last_round, mut is_settled) = (Trigger::default(), Instant::now(), true);
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        pomona_clocks::tick(POLL_INTERVAL).await;
         if blobs.replica.known().has_removed_coordinator(blobs.replica.number()) {
             if let Err(error) = blobs.holders.folder().clear().await {
                 tracing::warn!(%error, lasting = true, "cannot delete the batch data of this removed coordinator");

@@ -110,7 +110,9 @@ impl Keeper {
             if *to_keep.borrow() != kept {
                 to_keep.send_replace(kept);
             }
-            let _ = tokio::time::timeout(EXPIRY_POLL_INTERVAL, self.keys.changed()).await;
+            let _ =
+                tokio::time::timeout_at(pomona_clocks::next_tick(EXPIRY_POLL_INTERVAL), self.keys.changed())
+                    .await;
         }
     }
 
