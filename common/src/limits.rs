@@ -144,6 +144,10 @@ pub const MODEL_IN_USE: Duration = Duration::from_secs(120);
 /// is several times the 256 KiB a client may lag behind.
 pub const STREAM_EVENTS: usize = 4096;
 
+/// Tokens from which a prompt that may never be continued is saved to disk or copied: a plain completion, or a chat's
+/// first turn. Agents' first prompts are longer, and a shorter one is saved with its next turn.
+pub const ONE_OFF_SAVED_TOKENS: u32 = 4096;
+
 /// Handshakes under way at once; above half of it clients must prove their address.
 pub const QUIC_HANDSHAKES: usize = 64;
 /// A QUIC handshake is finished within this time.

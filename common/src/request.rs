@@ -139,6 +139,9 @@ pub struct Hints {
     /// Ascending lengths of the prompt's prefixes that later prompts are expected to share: system prompt and tools,
     /// the last user message, and the last message.
     pub boundaries: Vec<u32>,
+    /// Whether the prompt is a chat without an earlier answer. Most such chats are never continued.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_first_turn: bool,
     /// A node that probably has KV of `prompt` and `resume`.
     pub kv_source: Option<NodeId>,
     /// Whether to end the answer when it repeats itself.

@@ -101,11 +101,15 @@ fn off_reason(off: DiskCacheOff) -> Reason {
 }
 
 fn pause_reason(status: &Status, bounds: &DiskCacheConfig) -> Option<Reason> {
+    // Writes stop up to one block before a limit.
+    let block = status.refused_today_bytes;
+
     if status.off.is_some() {
         None
-    } else if status.free_disk_bytes.is_some_and(|free| free < bounds.min_free_bytes()) {
+    } else if status.free_disk_bytes.is_some_and(|free| free < bounds.min_free_bytes().saturating_add(block))
+    {
         Some(("low_disk", "the disk has less free space than disk_cache.min_free_mib"))
-    } else if status.written_today_bytes >= bounds.daily_write_bytes() {
+    } else if status.written_today_bytes.saturating_add(block.max(1)) > bounds.daily_write_bytes() {
         Some(("daily_limit", "today's writes have reached disk_cache.daily_write_mib"))
     } else {
         None
@@ -134,8 +138,24 @@ mod tests {
             written_today_bytes: 0,
             copied_today_bytes: 3 * GIB,
             daily_copy_bytes: 32 * GIB,
+            refused_today_bytes: 0,
             counters: Counters::default(),
         }
+    }
+
+    #[test]
+    fn writes_count_as_paused_from_a_refusal_until_there_is_room_for_that_block() {
+        let bounds = DiskCacheConfig::default();
+        let reason = |status: &Status| pause_reason(status, &bounds).map(|(name, _)| name);
+        let nearly_used = Status { written_today_bytes: bounds.daily_write_bytes() - 100, ..status() };
+        let nearly_full = Status { free_disk_bytes: Some(bounds.min_free_bytes() + 100), ..status() };
+
+        for (mut status, name) in [(nearly_used, "daily_limit"), (nearly_full, "low_disk")] {
+            assert_eq!(reason(&status), None);
+            status.refused_today_bytes = 101;
+            assert_eq!(reason(&status), Some(name));
+        }
+        assert_eq!(reason(&Status { refused_today_bytes: 101, ..status() }), None, "there is room again");
     }
 
     #[test]

@@ -14,9 +14,6 @@ use pomona_common::{Class, ClassReason, KeyId, MachineRole, Request, Task, limit
 
 pub use queue::{CopyOutcome, CopyQueue, DueCopy, IDLE_TIME, Turn};
 
-/// Shortest plain completion that is copied, as for a node's own disk: an editor may not mark its requests.
-const MIN_COMPLETION_TOKENS: usize = 4096;
-
 /// Why a turn is not copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoCopy {
@@ -52,14 +49,16 @@ impl fmt::Display for NoCopy {
 /// Why a finished turn on a machine of this role is not copied, if so. `is_asked` says whether that machine wants it.
 pub fn refuses_copy(turn: &Request, holder: MachineRole, is_asked: bool) -> Option<NoCopy> {
     let is_chat = !turn.hints.boundaries.is_empty();
-    let least = if is_chat { limits::KV_TRANSFER_TOKENS } else { MIN_COMPLETION_TOKENS };
+    // An editor may not mark its completions.
+    let least = if is_chat { limits::KV_TRANSFER_TOKENS } else { limits::ONE_OFF_SAVED_TOKENS as usize };
+    let is_one_off = turn.hints.is_first_turn && turn.prompt.len() < limits::ONE_OFF_SAVED_TOKENS as usize;
     let is_editor = match turn.class {
         // A header or a key hides which program has asked.
         Class::Interactive => !turn.has_default_class(),
         // Editors fill the cache for their inline completions in the background.
         Class::Background | Class::Batch => turn.class_reason == ClassReason::Client && !is_chat,
     };
-    if turn.task != Task::Generate || turn.prompt.len() + turn.resume.len() < least {
+    if turn.task != Task::Generate || is_one_off || turn.prompt.len() + turn.resume.len() < least {
         Some(NoCopy::Short)
     } else if turn.class == Class::Batch {
         Some(NoCopy::Batch)

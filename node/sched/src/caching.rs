@@ -13,6 +13,8 @@ pub struct Caching {
     /// Lengths of the prompt's prefixes that later prompts are expected to share, such as the system prompt. See
     /// [`pomona_common::Hints::boundaries`].
     pub boundaries: Vec<u32>,
+    /// See [`pomona_common::Hints::is_first_turn`].
+    pub is_first_turn: bool,
     /// The images of the prompt, in order.
     pub images: Vec<ImageSpan>,
     /// Whether every position of the prompt is computed, even if it is cached.
@@ -48,6 +50,7 @@ impl Caching {
         Self {
             salt: request.cache_salt,
             boundaries: request.hints.boundaries.clone(),
+            is_first_turn: request.hints.is_first_turn,
             images: request.images.iter().map(span).collect(),
             computes_whole_prompt: !request.task.reads_cache(),
             follow_up,

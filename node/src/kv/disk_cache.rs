@@ -35,6 +35,8 @@ pub struct Status {
     /// The part of them that is standby copies of other machines' turns, and its limit.
     pub copied_today_bytes: u64,
     pub daily_copy_bytes: u64,
+    /// The largest block that found no room today, on the disk or within the daily limit.
+    pub refused_today_bytes: u64,
     pub counters: Counters,
 }
 
@@ -60,6 +62,7 @@ pub fn status(config: &Config) -> io::Result<Status> {
         written_today_bytes: summary.written_today_bytes,
         copied_today_bytes: summary.copied_today_bytes,
         daily_copy_bytes: blocks::copy_limit_bytes(config.disk_cache.daily_write_bytes()),
+        refused_today_bytes: summary.refused_today_bytes,
         counters: summary.counters,
     })
 }

@@ -51,6 +51,8 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) tokens: u32,
     /// Hints for the prefix cache, see [`pomona_common::Hints::boundaries`].
     pub(crate) boundaries: Vec<u32>,
+    /// See [`pomona_common::Hints::is_first_turn`].
+    pub(crate) is_first_turn: bool,
     /// The prompt's text, where it is to be echoed.
     pub(crate) echo: String,
     /// Whether text was left out, as `/infill` allows.
@@ -246,6 +248,7 @@ fn resolve_one(
             (resolved.start, grammar) = (rendered.start, rendered.grammar);
             resolved.forbidden_tokens = rendered.forbidden_tokens;
             resolved.boundaries = encoded.boundaries;
+            resolved.is_first_turn = is_first_turn(messages);
             if let Some(files) = files {
                 resolved.images = files.at(&encoded.images, request.context.len() as u32);
             }
@@ -332,6 +335,12 @@ fn encode_chat(
         return Ok((rendered, encoded));
     }
     encode_messages(target, request, [&messages; 2], size, files)
+}
+
+/// A final message of the assistant only begins this turn's answer.
+fn is_first_turn(messages: &[Message]) -> bool {
+    let earlier = messages.split_last().map_or(messages, |(_, earlier)| earlier);
+    earlier.iter().all(|message| message.role != "assistant")
 }
 
 /// The prompt has the `shown` messages. Its boundaries are those of the client's own, which its next turn repeats.

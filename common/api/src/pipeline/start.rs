@@ -260,6 +260,7 @@ impl Start<'_> {
             seek: Seek::Any,
             hints: Hints {
                 boundaries: prompt.boundaries.clone(),
+                is_first_turn: prompt.is_first_turn,
                 loop_guard: !self.request.ignore_eos,
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
                 only_nodes: self.only_nodes.to_vec(),

@@ -13,11 +13,11 @@ pub(super) mod copy;
 
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::{ModelName, limits};
 
 use super::checkpoints::GENERATION_PROMPT_TOKENS;
 use super::row::{Rank, Row, common_prefix, serves};
-use super::{KvCache, MAX_SHARED_CAPACITY, MIN_STATE_TOKENS, Prompt, RowSize};
+use super::{KvCache, MIN_STATE_TOKENS, Prompt, RowSize};
 use crate::image_span::end_before;
 use crate::kv_pool::{CheckpointId, KvSlot, RowId};
 use crate::row_cost::RowCost;
@@ -162,7 +162,7 @@ impl KvCache {
         // A prompt without chat messages may be an editor's code completion, which is not worth saving unless it is
         // long.
         let least = match turn.boundaries {
-            [] => MAX_SHARED_CAPACITY,
+            [] => limits::ONE_OFF_SAVED_TOKENS,
             _ => MIN_SAVED_TOKENS,
         };
         let len = turn.tokens.len() as u32;

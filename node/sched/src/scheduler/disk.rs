@@ -12,7 +12,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::{Class, ModelName, limits};
 
 use super::Scheduler;
 use crate::kv_cache::{KvSource, RowSize, SavePlan};
@@ -64,6 +64,11 @@ impl Saves {
     }
 }
 
+/// The answer does not count, since a model's reasoning makes no chat more likely to be continued.
+fn is_short_first_turn(sequence: &Sequence) -> bool {
+    sequence.caching.is_first_turn && sequence.prompt_len < limits::ONE_OFF_SAVED_TOKENS
+}
+
 /// Whether a sequence is an editor's inline code completion. Each keystroke sends a new prompt, which differs from the
 /// previous one after the cursor, so the KV is not worth saving.
 fn is_inline_completion(sequence: &Sequence) -> bool {
@@ -83,7 +88,7 @@ impl Scheduler {
     /// Plans the disk save of a sequence whose KV has just entered the prefix cache.
     pub(super) fn plan_save(&mut self, id: SequenceId) {
         let sequence = self.sequences.get(&id).filter(|_| self.saves.is_enabled);
-        let Some(sequence) = sequence.filter(|one| is_saved(one)) else {
+        let Some(sequence) = sequence.filter(|one| is_saved(one) && !is_short_first_turn(one)) else {
             return;
         };
         let turn = sequence.caching.prompt(&sequence.model, &sequence.tokens);

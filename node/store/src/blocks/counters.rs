@@ -52,7 +52,7 @@ impl Counters {
         } += 1;
     }
 
-    pub(super) fn count_refusal(&mut self, refusal: Refusal) {
+    fn count_refusal(&mut self, refusal: Refusal) {
         *match refusal {
             Refusal::QueueFull => &mut self.dropped_queue_full,
             Refusal::LowDisk => &mut self.dropped_low_disk,
@@ -72,6 +72,8 @@ pub(super) struct Totals {
     day_bytes: u64,
     /// The part of them that is standby copies.
     day_copied_bytes: u64,
+    /// The largest payload that found no room on that day, on the disk or within the daily limit.
+    day_refused_bytes: u64,
     pub(super) counters: Counters,
 }
 
@@ -82,6 +84,18 @@ impl Totals {
 
     pub(super) fn copied_today(&self, now_ms: u64) -> u64 {
         if self.day == now_ms / DAY_MS { self.day_copied_bytes } else { 0 }
+    }
+
+    pub(super) fn refused_today(&self, now_ms: u64) -> u64 {
+        if self.day == now_ms / DAY_MS { self.day_refused_bytes } else { 0 }
+    }
+
+    pub(super) fn count_refusal(&mut self, refusal: Refusal, bytes: usize, now_ms: u64) {
+        self.counters.count_refusal(refusal);
+        if matches!(refusal, Refusal::LowDisk | Refusal::DailyLimit) {
+            self.begin_day(now_ms);
+            self.day_refused_bytes = self.day_refused_bytes.max(bytes as u64);
+        }
     }
 
     /// Counts bytes against the daily limit.
@@ -99,6 +113,7 @@ impl Totals {
 
     fn begin_day(&mut self, now_ms: u64) {
         (self.day_bytes, self.day_copied_bytes) = (self.written_today(now_ms), self.copied_today(now_ms));
+        self.day_refused_bytes = self.refused_today(now_ms);
         self.day = now_ms / DAY_MS;
     }
 }

@@ -48,6 +48,8 @@ pub struct Summary {
     pub written_today_bytes: u64,
     /// The part of them that is standby copies.
     pub copied_today_bytes: u64,
+    /// The largest block that found no room today, on the disk or within the daily limit.
+    pub refused_today_bytes: u64,
 }
 
 impl Summary {
@@ -67,6 +69,7 @@ pub fn summarize(folder: &Path) -> io::Result<Summary> {
         counters: totals.counters,
         written_today_bytes: totals.written_today(now_ms()),
         copied_today_bytes: totals.copied_today(now_ms()),
+        refused_today_bytes: totals.refused_today(now_ms()),
     };
     for scope in scopes(folder)? {
         for (_, entry) in blocks(folder, scope)? {

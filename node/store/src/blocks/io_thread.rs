@@ -215,7 +215,7 @@ impl IoThread {
                 self.dropped.clear();
             }
             self.dropped.insert(id.name, refusal);
-            self.state().totals.counters.count_refusal(refusal);
+            self.state().totals.count_refusal(refusal, payload.len(), now_ms());
         }
         self.state().finish_write(&id, payload.len());
     }

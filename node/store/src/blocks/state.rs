@@ -121,7 +121,7 @@ impl State {
             Ok(()) => Room::Free,
             Err(Refusal::QueueFull) => Room::Later,
             Err(refusal) => {
-                self.totals.counters.count_refusal(refusal);
+                self.totals.count_refusal(refusal, bytes, now_ms);
                 Room::Never
             }
         }
@@ -132,7 +132,7 @@ impl State {
             return self.allows(id.scope);
         }
         if let Err(refusal) = self.admit(payload.len(), now_ms) {
-            self.totals.counters.count_refusal(refusal);
+            self.totals.count_refusal(refusal, payload.len(), now_ms);
             return false;
         }
         self.writing.insert(id);
