@@ -29,6 +29,7 @@ pub enum Topic {
     Ticket,
     Lease,
     Disk,
+    ModelsFolder,
     Network,
     Certificate,
     Versions,

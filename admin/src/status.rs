@@ -10,6 +10,7 @@ use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::report::{EngineReport, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::{
     ClusterId, HostPort, LengthRefusals, Line, MachineRole, ModelName, ModelRecord, ModelTask, NodeId, Watts,
@@ -201,6 +202,9 @@ pub struct NodeStatus {
     /// The models that its engine is loading.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub loading: Vec<ModelName>,
+    /// Why it cannot use the folder of its models.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub folder_problem: Option<FolderProblem>,
     /// The limits that it keeps for some time after failures of its GPU.
     #[serde(default, skip_serializing_if = "GpuLimits::is_empty")]
     pub gpu_limits: GpuLimits,
@@ -339,6 +343,7 @@ impl NodeStatus {
             prefills: Vec::new(),
             parked: BTreeMap::new(),
             loading: Vec::new(),
+            folder_problem: None,
             gpu_limits: GpuLimits::default(),
             gates: Vec::new(),
             comfort_watts: None,

@@ -7,6 +7,7 @@ pub mod control;
 pub mod coordinator_facts;
 pub mod disk_cache;
 pub mod engine;
+pub mod folder_problem;
 pub mod generation;
 pub mod hub_origin;
 pub mod join;

@@ -319,6 +319,7 @@ impl SessionContext {
         facts.copy_epoch = coordinators.copy_epoch();
         facts.keys_position = Some(self.keys.read(KeyCache::position));
         facts.hub_models = self.store.hub_models();
+        facts.folder_problem = self.store.folder_problem();
         self.fetcher.add_facts(&mut facts);
         facts
     }

@@ -70,7 +70,12 @@ impl LocalState {
         let vault = Arc::new(Vault::at(&folder));
         lease::finish(&folder).map_err(state_error(&folder))?;
         let models = state.models();
-        pomona_store::links::create_folder(&models).map_err(state_error(&models))?;
+        if let Err(error) = pomona_store::links::create_folder(&models) {
+            // The cluster answers meanwhile, and the store's scans find the folder once it is there.
+            tracing::warn!(folder = %models.display(), %error, "starting without the models' folder");
+            // The files below are not on the models' disk.
+            pomona_store::links::create_folder(&folder).map_err(state_error(&folder))?;
+        }
         let on_coordinator = authority.is_some();
         let credentials = Credentials::find(authority, &state)?;
         let id = match credentials.as_ref().and_then(Credentials::node) {

@@ -2,6 +2,7 @@
 //! once and kept beside it.
 
 mod collision;
+mod folder_check;
 pub(crate) mod hub_origin;
 mod next_version;
 pub(crate) mod record;
@@ -20,6 +21,7 @@ use parking_lot::Mutex;
 use pomona_common::id::NEXT_VERSION_SUFFIX;
 use pomona_common::model_versions::{ModelVersion, ModelVersions};
 use pomona_common::protocol::control::TextBundle;
+use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::weights::Manifest;
 use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::manifest::manifest_of;
@@ -56,6 +58,7 @@ pub struct Store {
     /// Manifests by model, each with the time of its file.
     manifests: Arc<Mutex<Manifests>>,
     hub_models: Arc<Mutex<BTreeSet<ModelName>>>,
+    folder_problem: Arc<Mutex<Option<FolderProblem>>>,
 }
 
 type Manifests = BTreeMap<ModelName, (Option<SystemTime>, Arc<Manifest>)>;
@@ -99,6 +102,7 @@ impl Store {
             scanned: results.scanned.subscribe(),
             manifests: Arc::default(),
             hub_models: Arc::default(),
+            folder_problem: Arc::default(),
         };
         let scanning = store.clone();
         tasks.spawn(async move {
@@ -137,11 +141,14 @@ impl Store {
             }
         }
         self.records.forget_removed();
+        // Checked before the scan, which then finds the models of a folder that has just returned.
+        let folder_problem = folder_check::problem_of(&self.folder);
         let found = rescan(&self.folder, &known, &self.records);
         self.settings.update(&self.folder, &found, &self.records);
         let has_origin = |name: &&ModelName| hub_origin::read(&self.path(name)).is_some();
         let hub_models = found.keys().filter(has_origin).cloned().collect();
         *self.hub_models.lock() = hub_models;
+        *self.folder_problem.lock() = folder_problem;
         results.publish(found);
         // Only now: `is_being_promoted` tells other processes by this folder that requests may get the old version.
         for name in &promoted {
@@ -160,6 +167,10 @@ impl Store {
     /// The models with a record of the hub's commit.
     pub(crate) fn hub_models(&self) -> BTreeSet<ModelName> {
         self.hub_models.lock().clone()
+    }
+
+    pub(crate) fn folder_problem(&self) -> Option<FolderProblem> {
+        self.folder_problem.lock().clone()
     }
 
     pub(crate) fn versions(&self) -> watch::Receiver<Arc<Versions>> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pomona_common::policy::gate::Gate;
+use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_decide::gates::Ticket;
 
 use super::Severity::{Bad, Warn};
@@ -109,6 +110,23 @@ pub(super) fn of_disk(node: &NodeStatus) -> Option<Item> {
     let gib = free_bytes as f64 / (1u64 << 30) as f64;
     let problem = format!("{} has only {gib:.1} GiB of free disk", node.name);
     Some(Item::new(severity, problem, remedy))
+}
+
+pub fn of_folder(node: &NodeStatus) -> Option<Item> {
+    let name = &node.name;
+    Some(match node.folder_problem.as_ref()? {
+        FolderProblem::Missing { link, target } => Item::new(
+            Warn,
+            format!("{name} lacks its models: {link} links to {target}, which is not there"),
+            "connect its disk, or remove the link",
+        ),
+        FolderProblem::Unreadable { folder, error } => Item::new(
+            Warn,
+            format!("{name} cannot read its models in {folder}: {error}"),
+            "check the folder's permissions. For an external disk, give `pomona` Full Disk Access in \
+             System Settings > Privacy & Security, and restart Pomona there",
+        ),
+    })
 }
 
 pub(super) fn of_denial(denial: &Denial, status: &Status) -> Item {

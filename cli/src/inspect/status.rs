@@ -3,9 +3,11 @@
 mod brief;
 mod view;
 
+use pomona_admin::attention::Item;
 use pomona_admin::attention::cluster::{
     MEND_DISK, busiest_caller, full_ledger, own_removal, removed_but_running,
 };
+use pomona_admin::attention::machines::of_folder;
 use pomona_admin::attention::machines::{of_gates, of_gpu, of_state};
 use pomona_admin::attention::replicas::{QUIET_BEHIND_S, nodes_ahead, own_duplicate};
 use pomona_admin::attention::{Topic, clocks};
@@ -95,6 +97,7 @@ fn away_summary(status: &Status, why: &str) -> Vec<String> {
     let mut lines = vec![format!("cluster   unreachable: {why}")];
     lines.extend(status.nodes.iter().map(node_line));
     lines.push(loaded_line(status));
+    lines.extend(status.nodes.iter().filter_map(of_folder).map(|item| warning(&item)));
     let elsewhere: Vec<_> = status.unavailable.iter().map(|model| model.model.as_str()).collect();
     if !elsewhere.is_empty() {
         lines.push(format!("elsewhere {} (unreachable)", elsewhere.join(", ")));
@@ -164,7 +167,11 @@ fn urgent_warnings(status: &Status) -> Vec<String> {
 
 fn attention_lines(status: &Status) -> impl Iterator<Item = String> {
     let others = status.attention.iter().filter(|item| !OWN_TOPICS.contains(&item.topic));
-    others.map(|item| format!("warning: {}; {}", item.problem, item.remedy))
+    others.map(warning)
+}
+
+fn warning(item: &Item) -> String {
+    format!("warning: {}; {}", item.problem, item.remedy)
 }
 
 fn loading_lines(status: &Status) -> impl Iterator<Item = String> {

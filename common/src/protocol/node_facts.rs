@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::ModelName;
 use crate::machine::gpu_limits::GpuLimits;
 use crate::policy::callers::CallerId;
+use crate::protocol::folder_problem::FolderProblem;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::request_outcome::RequestOutcomes;
@@ -68,4 +69,7 @@ pub struct NodeFacts {
     /// Whether the node takes such models from the hub, and the hub did not fail its latest try.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub uses_hub: bool,
+    /// Set while the node cannot use the folder of its models, and so can store none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub folder_problem: Option<FolderProblem>,
 }

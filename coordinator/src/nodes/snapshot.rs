@@ -13,6 +13,7 @@ use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
+use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::node_facts::{MAX_BUSIEST_CALLERS, NodeFacts};
 use pomona_common::{Audience, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits};
 
@@ -195,6 +196,7 @@ impl Snapshot {
         for lengths in memory.iter_mut().map(|memory| &mut memory.lengths).chain([lengths]) {
             lengths.retain(|model, _| self.stored_as(model).is_some());
         }
+        facts.folder_problem.iter_mut().for_each(FolderProblem::keep_plausible);
         facts.hub_models.retain(|model| self.stored_as(model).is_some());
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
         if facts.keys_position != self.facts.keys_position {

@@ -14,7 +14,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use pomona_admin::attention::Severity;
-use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk};
+use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk, of_folder};
 use pomona_admin::shell_word;
 use pomona_common::StateFolder;
 use pomona_common::machine::selftest::FastPath;
@@ -96,6 +96,7 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut all = vec![state(facts), disk(facts)];
     all.extend(processes::unfinished_work(facts));
     all.extend(facts.dangling_links.iter().map(dangling_link));
+    all.extend(nodes_folder(facts));
     all.extend(processes::crashing_engine(facts).or_else(|| engine(facts)));
     all.extend(device::failure(facts));
     all.extend(selftest(facts));
@@ -172,6 +173,12 @@ fn state(facts: &Facts) -> Finding {
 fn dangling_link(DanglingLink { link, target }: &DanglingLink) -> Finding {
     let found = format!("{} links to {}, which is not there", link.display(), target.display());
     finding(Level::Bad, "models folder", found, DanglingLink::REMEDY)
+}
+
+/// What only the node's process can tell: macOS lets Terminal read disks that it denies to a service.
+fn nodes_folder(facts: &Facts) -> Option<Finding> {
+    let item = of_folder(facts.own.as_ref()?).filter(|_| facts.dangling_links.is_empty())?;
+    Some(finding(Level::Bad, "models folder", item.problem, item.remedy))
 }
 
 fn disk(facts: &Facts) -> Finding {

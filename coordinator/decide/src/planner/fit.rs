@@ -173,6 +173,7 @@ impl<'a> Site<'a> {
         match self.stored(model) {
             Some(own) if own.digests == model.digests => Ok(()),
             Some(_) => Err(Rejected::OtherContents),
+            None if self.node.lacks_folder => Err(Rejected::NoFolder),
             None if self.node.is_too_old_for(model) => Err(Rejected::NoEncoders),
             // A model that was deleted from this node is copied back only if its policy has a pin or a replica count.
             None if self.node.removed.contains(&model.name)
@@ -367,6 +368,9 @@ impl<'a> Site<'a> {
         }
         if self.stored(model).is_some() {
             return Err(Rejected::OtherContents);
+        }
+        if self.node.lacks_folder {
+            return Err(Rejected::NoFolder);
         }
         if self.node.is_too_old_for(model) {
             return Err(Rejected::NoEncoders);

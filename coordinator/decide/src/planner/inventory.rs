@@ -61,6 +61,8 @@ pub struct NodeInventory {
     pub audience: Audience,
     /// Free bytes on the disk that holds the node's models.
     pub disk_free: Option<u64>,
+    /// Whether the node cannot use the folder of its models, as while an external disk is away.
+    pub lacks_folder: bool,
     /// Whether the cluster's settings allow recently requested models to be copied to this node automatically.
     pub copy_on_demand: bool,
     /// The model whose weights the node is fetching.
@@ -155,6 +157,7 @@ impl NodeInventory {
             uses_hub: facts.uses_hub,
             audience: session.audience,
             disk_free: session.disk_free,
+            lacks_folder: facts.folder_problem.is_some(),
             copy_on_demand: session.copy_on_demand,
             copying: copy.map(|progress| progress.model.clone()),
             interrupted_copies: facts.interrupted_copies.clone(),

@@ -64,6 +64,8 @@ pub enum Rejected {
         /// The GPU's limit in bytes.
         limit: u64,
     },
+    /// The folder of the node's models is missing or unreadable.
+    NoFolder,
     /// The node's disk has no room for the weights.
     NoDisk {
         /// Bytes of the weights.
@@ -150,6 +152,7 @@ impl fmt::Display for Rejected {
                 Gib(*room),
                 Gib(*limit)
             ),
+            Rejected::NoFolder => f.write_str("its models' folder is missing or unreadable: see `pomona status`"),
             Rejected::NoDisk { need, room } => {
                 write!(f, "needs {} of disk, room for {}", Gib(*need), Gib(*room))
             }
@@ -187,7 +190,11 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::NoEngine
         | Rejected::NoEncoders => 3,
         Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
-        Rejected::UnknownMemory | Rejected::Suspected | Rejected::Quarantined | Rejected::Relocated => 5,
+        Rejected::NoFolder
+        | Rejected::UnknownMemory
+        | Rejected::Suspected
+        | Rejected::Quarantined
+        | Rejected::Relocated => 5,
         Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoDisk { .. } => 6,
         Rejected::NoMemoryNow { .. }
         | Rejected::Pressure(_)
