@@ -202,6 +202,9 @@ pub struct NodeStatus {
     /// The models that its engine is loading.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub loading: Vec<ModelName>,
+    /// The models that count as loaded there, but whose memory is freed until their next request.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dormant: Vec<ModelName>,
     /// Why it cannot use the folder of its models.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,
@@ -343,6 +346,7 @@ impl NodeStatus {
             prefills: Vec::new(),
             parked: BTreeMap::new(),
             loading: Vec::new(),
+            dormant: Vec::new(),
             folder_problem: None,
             gpu_limits: GpuLimits::default(),
             gates: Vec::new(),

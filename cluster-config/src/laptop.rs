@@ -1,4 +1,4 @@
-//! What a laptop's owner decides about the speed of its endpoint's unmarked requests.
+//! What a laptop's owner decides: the speed of its endpoint's unmarked requests, and how long unused models stay.
 
 use toml::Value;
 
@@ -7,7 +7,7 @@ use crate::reader::Reader;
 /// What [`is_slowdown`] accepts, for messages.
 pub(crate) const SLOWDOWN: &str = "a number from 1 to 1000, like 1.5";
 
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub struct LaptopConfig {
     /// Most times as long as here that a turn may take on the machine to which a hot laptop sends it.
     pub max_slowdown: Option<f64>,
@@ -15,6 +15,14 @@ pub struct LaptopConfig {
     pub prefer_faster: bool,
     /// Whether the engine rests between their steps to stay within the power budget.
     pub pace_agents: bool,
+    /// Minutes without a request after which a model's memory is freed; 0 for never.
+    pub free_after_minutes: u32,
+}
+
+impl Default for LaptopConfig {
+    fn default() -> Self {
+        Self { max_slowdown: None, prefer_faster: false, pace_agents: false, free_after_minutes: 30 }
+    }
 }
 
 pub(crate) fn read_slowdown(reader: &mut Reader<'_>, name: &str, value: &Value, target: &mut Option<f64>) {

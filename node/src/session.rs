@@ -424,6 +424,9 @@ impl SessionContext {
             }
             CoordinatorMessage::Facts(facts) => {
                 self.keys.learn_facts(&facts);
+                if let Some(timed) = &facts.timed {
+                    self.instructed.set_timed(timed.clone());
+                }
                 coordinators.learn_facts(session.peer().role, *facts);
             }
             CoordinatorMessage::Members(members) => {

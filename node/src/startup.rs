@@ -147,7 +147,7 @@ impl Services {
         let cluster = state.credentials.as_deref().map(Credentials::cluster);
         let keys = open_keys(config, &state.folder, cluster, state.instance)?;
         let disk_cache = Keeper::new(config, cluster.is_some(), keys.clone());
-        let setup = supervisor_setup(config, &state, &disk_cache)?;
+        let setup = supervisor_setup(config, &state, &keys, &disk_cache)?;
         let name = default_name(config);
         let store = Store::open(state.models.clone(), tasks, stop.clone());
         let instructed = Instructed::new();
@@ -406,13 +406,20 @@ fn discover(
         .ok()
 }
 
-fn supervisor_setup(config: &Config, state: &LocalState, disk_cache: &Keeper) -> Result<Setup, NodeError> {
+fn supervisor_setup(
+    config: &Config,
+    state: &LocalState,
+    keys: &Keys,
+    disk_cache: &Keeper,
+) -> Result<Setup, NodeError> {
     Ok(Setup {
         node: state.id,
         program: engine_program(config)?,
         knobs: config.knobs.clone(),
         automatic_kv_budget: config.automatic_kv_budget,
         paces_agents: config.laptop.pace_agents,
+        free_after_minutes: config.laptop.free_after_minutes,
+        keys: keys.clone(),
         features: Features::new(config, disk_cache.settings()),
         models: ModelSettings::new(config),
         slos: config.slos.clone(),

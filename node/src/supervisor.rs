@@ -10,6 +10,7 @@
 //! | `kills` | kills of the engine or of an adopted server, and their causes |
 //! | `self_test` | the test that precedes a start |
 //! | `health` | the watchdog and its canaries |
+//! | `idle_policy` | whether unused models become dormant, and how often an idle engine is checked |
 //! | `status` | the engine's latest report and capacity |
 //! | `models` | the target, turns, loads, versions and their names in the engine |
 //! | `sequences` | parked and running sequences, their KV sockets, the speed of answers |
@@ -20,6 +21,7 @@ mod alone;
 mod device_failures;
 mod engine;
 mod health;
+mod idle_policy;
 mod kills;
 mod last_run;
 mod limit_probe;
@@ -51,6 +53,7 @@ use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, ModelName, NodeId, Request, Slo, SloSet, limits,
 };
 use pomona_node_decide::Strain;
+use pomona_node_decide::dormancy::has_room_to_wake;
 use pomona_node_decide::power_saving::PowerSaving;
 use pomona_probe::KillCause;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -59,6 +62,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::instructions::Instructions;
+use crate::cluster::keys::Keys;
 use crate::kv::sockets::KvSockets;
 use crate::store::Store;
 use actor::{Actor, Shared};
@@ -84,6 +88,10 @@ pub(crate) struct Setup {
     pub(crate) automatic_kv_budget: bool,
     /// The setting `node.pace_agents`.
     pub(crate) paces_agents: bool,
+    /// The setting `node.free_after_minutes`.
+    pub(crate) free_after_minutes: u32,
+    /// Has the machine's role.
+    pub(crate) keys: Keys,
     pub(crate) features: Features,
     pub(crate) models: ModelSettings,
     pub(crate) slos: SloSet,
@@ -235,6 +243,14 @@ impl Supervisor {
 
     pub(crate) fn power_saving(&self) -> PowerSaving {
         self.machine.power_saving()
+    }
+
+    /// Whether a model is dormant, and its load would take memory from other programs.
+    pub(crate) fn lacks_room_to_wake(&self, model: &ModelName) -> bool {
+        let weight_bytes = self.view.borrow().dormant.get(model).copied();
+        weight_bytes.is_some_and(|bytes| {
+            !has_room_to_wake(bytes, self.machine.memory_available(), self.machine.is_short_of_memory())
+        })
     }
 
     /// Records another node's answer to a request that came to this one.

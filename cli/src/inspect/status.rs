@@ -97,6 +97,7 @@ fn away_summary(status: &Status, why: &str) -> Vec<String> {
     let mut lines = vec![format!("cluster   unreachable: {why}")];
     lines.extend(status.nodes.iter().map(node_line));
     lines.push(loaded_line(status));
+    lines.extend(dormant_lines(status));
     lines.extend(status.nodes.iter().filter_map(of_folder).map(|item| warning(&item)));
     let elsewhere: Vec<_> = status.unavailable.iter().map(|model| model.model.as_str()).collect();
     if !elsewhere.is_empty() {
@@ -143,6 +144,7 @@ fn summary(status: &Status, url: &str) -> Vec<String> {
         format!("ready     {}", readiness(status, url)),
     ]);
     lines.extend(loading_lines(status));
+    lines.extend(dormant_lines(status));
     lines.extend(status.nodes.iter().filter(|node| is_troubled(node)).map(node_line));
     lines.extend(declining_lines(status));
     lines.extend(alerts(status));
@@ -161,6 +163,7 @@ fn urgent_warnings(status: &Status) -> Vec<String> {
     lines.extend(alerts(status));
     lines.extend(attention_lines(status));
     lines.extend(loading_lines(status));
+    lines.extend(dormant_lines(status));
     lines.extend(declining_lines(status));
     lines
 }
@@ -179,6 +182,20 @@ fn loading_lines(status: &Status) -> impl Iterator<Item = String> {
         .nodes
         .iter()
         .flat_map(|node| node.loading.iter().map(|model| format!("loading   {model} on {}", node.name)))
+}
+
+/// One line for each model, since most of a team's laptops are idle at any time.
+fn dormant_lines(status: &Status) -> impl Iterator<Item = String> {
+    status.models.iter().filter_map(|model| {
+        let model = &model.record.name;
+        let nodes: Vec<_> = status.nodes.iter().filter(|node| node.dormant.contains(model)).collect();
+        let place = match nodes[..] {
+            [] => return None,
+            [node] => node.name.clone(),
+            _ => format!("{} laptops", nodes.len()),
+        };
+        Some(format!("dormant   {model} on {place}: its memory is free until the next request"))
+    })
 }
 
 fn declining_lines(status: &Status) -> impl Iterator<Item = String> {
@@ -281,6 +298,8 @@ struct Replica<'a> {
     node: &'a str,
     node_id: NodeId,
     weight_bytes: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    dormant: bool,
     backend: &'a str,
     /// Usable context on this node, in tokens.
     context: Option<u32>,
@@ -303,6 +322,7 @@ fn replicas(status: &Status) -> Vec<Replica<'_>> {
                 node: &node.name,
                 node_id: node.id,
                 weight_bytes: loaded.weight_bytes,
+                dormant: node.dormant.contains(model),
                 backend: &engine.build.backend,
                 context: node.context(model).into_iter().chain(trained).min(),
                 running: loaded.running,
@@ -323,7 +343,10 @@ pub(crate) fn ps(config: &Config, json: bool) -> anyhow::Result<()> {
         vec![
             replica.model.to_string(),
             replica.node.to_owned(),
-            or_dash((replica.weight_bytes > 0).then(|| gib(replica.weight_bytes as f64))),
+            match replica.weight_bytes {
+                _ if replica.dormant => "dormant".to_owned(),
+                bytes => or_dash((bytes > 0).then(|| gib(bytes as f64))),
+            },
             replica.backend.to_owned(),
             or_dash(replica.context),
             replica.running.to_string(),

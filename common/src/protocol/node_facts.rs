@@ -69,6 +69,9 @@ pub struct NodeFacts {
     /// Whether the node takes such models from the hub, and the hub did not fail its latest try.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub uses_hub: bool,
+    /// Models that its report lists as loaded, but whose memory is freed until their next request.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub dormant: BTreeSet<ModelName>,
     /// Set while the node cannot use the folder of its models, and so can store none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,

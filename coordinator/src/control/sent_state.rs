@@ -11,7 +11,7 @@ use pomona_api::Backend;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts, limits};
-use pomona_decide::{ClusterState, Lease};
+use pomona_decide::{ClusterState, Keep, Lease};
 
 use crate::coordinators::peers::{Peers, is_removed};
 use crate::endpoint::backend::CoordinatorBackend;
@@ -204,7 +204,12 @@ impl SentState {
         let likely = ranges.iter().flat_map(|(first, last)| (*first..=*last).take(limits::COORDINATORS));
         let numbers = state.removed_coordinators().filter(has_left).chain(likely).collect();
 
+        let policies = state.placement.policies.iter();
+        let timed = policies
+            .filter(|(model, policy)| matches!(policy.keep, Keep::Ttl(_)) && may_know(state, node, model));
+
         let facts = CoordinatorFacts {
+            timed: Some(timed.map(|(model, _)| model.clone()).collect()),
             withheld,
             lacks_models: !is_team_ready(state, &backend.sessions),
             // A restored machine's node has no record of keys that were all revoked before the backup.

@@ -197,6 +197,7 @@ impl Snapshot {
             lengths.retain(|model, _| self.stored_as(model).is_some());
         }
         facts.folder_problem.iter_mut().for_each(FolderProblem::keep_plausible);
+        facts.dormant.retain(|model| self.stored_as(model).is_some());
         facts.hub_models.retain(|model| self.stored_as(model).is_some());
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
         if facts.keys_position != self.facts.keys_position {

@@ -71,6 +71,7 @@ fn node(
         prefills: snapshot.facts.prefills.clone(),
         parked: snapshot.facts.parked.clone(),
         loading: snapshot.progress.iter().filter(|one| !one.is_copy).map(|one| one.model.clone()).collect(),
+        dormant: snapshot.facts.dormant.iter().cloned().collect(),
         folder_problem: snapshot.facts.folder_problem.clone(),
         gpu_limits: snapshot.facts.gpu_limits.clone(),
         gates: OpenGate::of_node(state, id).collect(),

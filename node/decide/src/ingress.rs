@@ -9,6 +9,7 @@
 //! | its queue is full | cluster, here | cluster, here | cluster, here |
 //! | is slowed down, so that a prompt so long comes late, and sooner elsewhere | cluster if it begins at once, here, cluster | as interactive | cluster, here |
 //! | is too busy for this request (see [`offload`](crate::offload)) | cluster if it begins at once, here, cluster | as interactive | cluster, here |
+//! | has freed the model, and lacks the memory to load it | cluster if it begins at once, here, cluster | as interactive | cluster, here |
 //! | is pressured (hot, short of memory, busy with a person) | here, cluster | cluster, here | cluster, here (which refuses) |
 //! | is asleep soon (on its battery) | here, cluster | cluster, here | cluster, here (which refuses) |
 //! | is drained, and still has the model | here, cluster | here, cluster | cluster, here |
@@ -41,7 +42,7 @@ pub enum LocalModel {
     /// Loaded, but this machine is slowed down so that the prompt comes late (see [`Promptness`](crate::Promptness)).
     Late,
     /// Loaded, but the request should leave (see [`Offloader`](crate::offload::Offloader)), or is long and this node
-    /// drained.
+    /// drained, or its dormant model has no room.
     Busy,
     /// Loaded, but the prompt leaves little or no room for an answer, and another node has a larger context.
     Small,

@@ -6,6 +6,7 @@
 
 pub mod alone;
 pub mod disk_cache;
+pub mod dormancy;
 pub mod energy;
 pub mod gpu_backoff;
 pub mod ingress;

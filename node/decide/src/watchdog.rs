@@ -43,6 +43,8 @@ pub struct EngineObservation {
     pub loads: bool,
     /// A model is loaded that a canary can be sent to.
     pub can_sing: bool,
+    /// One canary after the last work is enough. Each reads all weights, which a laptop's battery pays for.
+    pub checks_once: bool,
 }
 
 /// What is to be done.
@@ -64,6 +66,8 @@ pub struct Watchdog {
     progress: Option<u64>,
     stuck: u32,
     idle: u32,
+    /// Whether a canary was answered since the last work.
+    is_checked: bool,
     /// The sequence of a canary that has not answered, and its age.
     canary: Option<(u64, u32)>,
 }
@@ -100,6 +104,7 @@ impl Watchdog {
     pub fn answered(&mut self) {
         self.canary = None;
         self.idle = 0;
+        self.is_checked = true;
     }
 
     /// One second of the node's own time went by.
@@ -108,6 +113,7 @@ impl Watchdog {
         // Not taken back when there is nothing to do: an engine that fails at every step ends its work.
         self.stuck += u32::from(seen.works && !seen.loads && self.progress.is_some());
         self.idle = if seen.works || seen.loads { 0 } else { self.idle + 1 };
+        self.is_checked &= self.idle > 0;
         if let Some((_, age)) = &mut self.canary {
             *age += 1;
         }
@@ -129,6 +135,7 @@ impl Watchdog {
             Some((_, age)) if age > canary_within && !seen.works => {
                 Verdict::Wedged(format!("it generated no token for {canary_within} s"))
             }
+            None if seen.checks_once && self.is_checked => Verdict::Fine,
             None if seen.can_sing && self.idle >= CANARY_EVERY => Verdict::SendCanary,
             _ => Verdict::Fine,
         }
@@ -141,8 +148,10 @@ mod tests {
 
     use super::*;
 
-    const IDLE: EngineObservation = EngineObservation { works: false, loads: false, can_sing: true };
-    const WORKING: EngineObservation = EngineObservation { works: true, loads: false, can_sing: true };
+    const IDLE: EngineObservation =
+        EngineObservation { works: false, loads: false, can_sing: true, checks_once: false };
+    const WORKING: EngineObservation =
+        EngineObservation { works: true, loads: false, can_sing: true, checks_once: false };
 
     /// Ticks until the verdict is not fine any more.
     fn ticks(
@@ -167,6 +176,26 @@ mod tests {
             watchdog.ready(backend);
             watchdog.progress(0);
             assert_eq!(ticks(&mut watchdog, WORKING, |_, _| {}).0, limit + 1, "{backend}");
+        }
+    }
+
+    #[test]
+    fn an_idle_laptop_checks_its_engine_once_after_each_work() {
+        for (checks_once, expected) in [(true, 1), (false, 10)] {
+            let mut watchdog = Watchdog::default();
+            for _ in 0..2 {
+                watchdog.tick(WORKING);
+                let canaries = (0..10 * CANARY_EVERY).filter(|_| {
+                    watchdog.heard();
+                    let is_sent =
+                        watchdog.tick(EngineObservation { checks_once, ..IDLE }) == Verdict::SendCanary;
+                    if is_sent {
+                        watchdog.answered();
+                    }
+                    is_sent
+                });
+                assert_eq!(canaries.count(), expected);
+            }
         }
     }
 
@@ -218,7 +247,7 @@ mod tests {
                     watchdog.progress(u64::from(tick));
                     watchdog.answered();
                 }
-                match watchdog.tick(EngineObservation { works, loads: false, can_sing: true }) {
+                match watchdog.tick(EngineObservation { works, loads: false, can_sing: true, checks_once: false }) {
                     Verdict::Wedged(why) => prop_assert!(false, "{why} at {tick}"),
                     Verdict::SendCanary => watchdog.sent(u64::from(tick)),
                     Verdict::Fine => {}
@@ -241,7 +270,7 @@ mod tests {
             (Class::Interactive, pause, 0, true, false, true),
         ] {
             let works = !may_stand(class, shed_level, pace, is_short);
-            let seen = EngineObservation { works, loads, can_sing: false };
+            let seen = EngineObservation { works, loads, ..EngineObservation::default() };
 
             let (_, verdict) = ticks(&mut Watchdog::default(), seen, |watchdog, _| {
                 watchdog.heard();

@@ -33,6 +33,8 @@ pub(crate) struct Instructions {
     pub(crate) catalogue: Arc<Vec<ModelRecord>>,
     /// Models that are pinned here or always kept; `None` until a coordinator of protocol 27 has said so.
     pub(crate) kept: Option<BTreeSet<ModelName>>,
+    /// Models that the planner unloads after a time of their own.
+    pub(crate) timed: BTreeSet<ModelName>,
 }
 
 impl Instructions {
@@ -157,6 +159,10 @@ impl Instructed {
         }
         received.kept_applied = applied;
         self.now.send_if_modified(|now| now.kept.replace(models) != now.kept);
+    }
+
+    pub(crate) fn set_timed(&self, models: BTreeSet<ModelName>) {
+        self.now.send_if_modified(|now| std::mem::replace(&mut now.timed, models) != now.timed);
     }
 
     pub(crate) fn set_catalogue(&self, catalogue: Arc<Vec<ModelRecord>>) {

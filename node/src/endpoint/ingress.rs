@@ -209,6 +209,9 @@ impl Ingress {
         if ContextFit::of(request, context).is_poor() && self.coordinators.context(model) > context {
             return LocalModel::Small;
         }
+        if self.supervisor.lacks_room_to_wake(model) {
+            return LocalModel::Busy;
+        }
         // A resumed answer continues wherever that is soonest, so only new ones count as late.
         let is_new = request.resume.is_empty();
         if is_new && self.supervisor.is_late(request, Duration::ZERO, &self.slo(request.class)) {

@@ -30,6 +30,9 @@ struct OnDisk {
     catalogue: Vec<ModelRecord>,
     /// Models that are pinned here or always kept.
     kept: Option<BTreeSet<ModelName>>,
+    /// Models that the planner unloads after a time of their own.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    timed: BTreeSet<ModelName>,
     power_budget: Option<Watts>,
     /// What the cluster agrees on.
     #[serde(flatten)]
@@ -76,7 +79,7 @@ impl SavedInstructions {
 
     /// Follows the saved instructions until a coordinator sends others.
     pub(crate) async fn resume(&mut self, instructed: &Instructed, supervisor: &Supervisor) {
-        let OnDisk { target, catalogue, kept, power_budget, agreed, .. } = self.written.clone();
+        let OnDisk { target, catalogue, kept, timed, power_budget, agreed, .. } = self.written.clone();
         let versions = (
             agreed.knobs.as_ref().map(|set| set.version),
             agreed.fallbacks.as_ref().map(|set| set.version),
@@ -84,6 +87,7 @@ impl SavedInstructions {
         );
         instructed.resume(agreed);
         instructed.set_catalogue(Arc::new(catalogue));
+        instructed.set_timed(timed);
         instructed.set_comfort(0, power_budget);
         if let Some(kept) = kept {
             instructed.set_kept(0, kept);
@@ -130,6 +134,7 @@ impl SavedInstructions {
                     target: targets.borrow_and_update().clone().or(self.resumed.clone()),
                     catalogue: instructions.catalogue.to_vec(),
                     kept: instructions.kept.clone(),
+                    timed: instructions.timed.clone(),
                     power_budget: instructions.comfort,
                     agreed: instructions.agreed.clone(),
                 }

@@ -1,6 +1,7 @@
 //! The task that owns the supervisor's parts. It decides the order in which they act, which is also the order of the
 //! commands to the engine.
 
+mod dormancy;
 mod events;
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::device_failures::DeviceFailures;
 use super::engine::Engine;
 use super::health::Health;
+use super::idle_policy::IdlePolicy;
 use super::kills::Kills;
 use super::limit_probe::LimitProbe;
 use super::machine_now::MachineNow;
@@ -47,6 +49,7 @@ pub(super) struct Actor {
     kills: Kills,
     self_test: SelfTest,
     health: Health,
+    idle_policy: IdlePolicy,
     status: EngineStatus,
     models: Models,
     sequences: Sequences,
@@ -93,6 +96,11 @@ impl Actor {
             kills,
             self_test: SelfTest::new(setup.folder),
             health: Health::default(),
+            idle_policy: IdlePolicy {
+                keys: setup.keys,
+                instructions: instructions.clone(),
+                free_after_minutes: setup.free_after_minutes,
+            },
             status: EngineStatus::new(setup.automatic_kv_budget, setup.knobs.kv_budget_bytes),
             models: Models::new(store, setup.models),
             sequences: Sequences::new(setup.node, kv_sockets),
@@ -241,6 +249,10 @@ impl Actor {
         // A client that was told when to return may come before the tick that ends the limit.
         self.limit_memory();
         self.settings.restrict(&mut request);
+        if self.models.on_accepted(&request) {
+            self.reconcile();
+            self.publish();
+        }
         let sequence = self.sequences.add(request, events, stop_signal);
         self.kills.on_server_work();
         self.sequences.submit(sequence, &mut self.models, self.engine.process());
@@ -353,8 +365,16 @@ impl Actor {
             engine.ask_for_report();
             self.kills.on_engine_alive();
             self.check_server();
-            self.health.on_tick(&mut self.engine, &mut self.sequences, &self.models, &self.settings);
+            let is_laptop = self.idle_policy.is_laptop(&self.shared.machine);
+            self.health.on_tick(
+                &mut self.engine,
+                &mut self.sequences,
+                &self.models,
+                &self.settings,
+                is_laptop,
+            );
         }
+        self.review_dormancy();
         self.sequences.review_parked(&self.models);
         self.models.forget_outdated_failures();
         self.reconcile();
@@ -375,6 +395,7 @@ impl Actor {
     fn reconcile(&mut self) {
         self.advance_turns();
         let stored = self.models.stored_models();
+        self.models.forget_outdated_dormancy(&stored);
         if let Some(engine) = self.engine.process() {
             self.models.follow_drafts(&stored, self.sequences.is_empty(), engine);
         }

@@ -37,6 +37,6 @@ pub(super) fn memory(
         kv_budget: (!view.capacity.is_automatic).then_some(view.kv_budget_bytes),
         available: available.map(|free| free.saturating_add(view.capacity.evictable())),
         weights: stored.iter().map(weights).collect(),
-        loaded: view.loaded.clone(),
+        loaded: view.loaded.iter().filter(|model| !view.dormant.contains_key(*model)).cloned().collect(),
     })
 }

@@ -35,6 +35,7 @@ impl Health {
         sequences: &mut Sequences,
         models: &Models,
         settings: &Settings,
+        is_laptop: bool,
     ) {
         // A stage may wait for the one before it without any step.
         let works = sequences
@@ -44,6 +45,7 @@ impl Health {
             works,
             loads: models.is_loading() || models.is_loading_second(),
             can_sing: !models.loaded().is_empty(),
+            checks_once: is_laptop,
         };
         match self.watchdog.tick(seen) {
             Verdict::Fine => {}

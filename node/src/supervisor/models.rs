@@ -1,5 +1,6 @@
 //! Makes the models in the engine follow the target and the store.
 
+mod dormant;
 mod loads;
 mod names;
 mod options;
@@ -23,6 +24,7 @@ use super::process::EngineProcess;
 use super::status::EngineStatus;
 use super::view::EngineView;
 use crate::store::{Store, Versions};
+use dormant::DormantModels;
 use loads::Loads;
 use room::Room;
 use versions::VersionChanges;
@@ -43,6 +45,7 @@ pub(super) struct Models {
     started: Instant,
     loads: Loads,
     changes: VersionChanges,
+    dormant: DormantModels,
 }
 
 /// The effect of an event about a model's second version.
@@ -64,6 +67,7 @@ impl Models {
             started: Instant::now(),
             loads: Loads::new(store, settings),
             changes: VersionChanges::default(),
+            dormant: DormantModels::default(),
         }
     }
 
@@ -125,6 +129,35 @@ impl Models {
         self.loads.forget_old_failure(model) || returns
     }
 
+    /// Notes a request that this node has taken. Returns whether it wakes a dormant model.
+    pub(super) fn on_accepted(&mut self, request: &Request) -> bool {
+        // These are refused at once unless the model is in memory.
+        if matches!(request.task, Task::Copy { .. } | Task::Stage(_)) {
+            return false;
+        }
+
+        self.dormant.note_use(&request.model);
+        self.dormant.wake(&request.model)
+    }
+
+    pub(super) fn dormant(&mut self) -> &mut DormantModels {
+        &mut self.dormant
+    }
+
+    pub(super) fn free(&mut self, model: &ModelName, status: &EngineStatus, engine: &EngineProcess) {
+        self.dormant.free(model, &mut self.loads, status, engine);
+    }
+
+    pub(super) fn forget_outdated_dormancy(&mut self, stored: &[ModelRecord]) {
+        self.dormant.retain(self.turns.current(), stored, &self.loads);
+    }
+
+    /// Whether a model's next version has yet to be tested, or is taking its place.
+    pub(super) fn is_updating(&self, model: &ModelName) -> bool {
+        let has_next = self.stored_versions().borrow().get(model).is_some_and(|stored| stored.next.is_some());
+        (has_next && !self.changes.test_loads().contains_key(model)) || self.changes.is_under_way(model)
+    }
+
     /// Ends the turns that are over, and returns whether anything has changed. `activity` is also told whether the model
     /// is loaded.
     pub(super) fn advance_turns(&mut self, activity: impl Fn(&ModelName, bool) -> Activity) -> bool {
@@ -173,6 +206,9 @@ impl Models {
         if request.seek.is_optional() && self.turns.in_the_way(model).is_some() && !self.turns.takes(request)
         {
             return Some(Failure::not_loaded(model, "it waits for its turn on this node"));
+        }
+        if request.seek.is_optional() && self.dormant.contains(model) {
+            return Some(Failure::not_loaded(model, "it is dormant on this node"));
         }
         self.refusal(model)
     }
@@ -247,7 +283,8 @@ impl Models {
             let model = &record.name;
             // A spoiled version had room beside the second one.
             let has_room = !self.changes.has_second(model) || self.is_reloading(model);
-            if self.turns.current().contains(model) && self.loads.is_untried(model) && has_room {
+            let is_wanted = self.turns.current().contains(model) && !self.dormant.contains(model);
+            if is_wanted && self.loads.is_untried(model) && has_room {
                 self.turns.on_load(model, self.started.elapsed());
                 self.loads.load(record, engine);
             }
@@ -364,7 +401,12 @@ impl Models {
         }
     }
 
+    pub(super) fn on_report(&mut self) {
+        self.dormant.on_report(&self.loads);
+    }
+
     pub(super) fn on_engine_exit(&mut self) {
+        self.dormant.on_engine_exit();
         self.loads.on_engine_exit();
         self.changes.on_engine_exit();
     }
@@ -389,5 +431,6 @@ impl Models {
         view.test_loads.clone_from(self.changes.test_loads());
         let serving = self.loaded().iter().filter_map(|model| self.loads.serving(model));
         view.loaded_versions = serving.chain(self.changes.loaded()).cloned().collect();
+        self.dormant.describe(view);
     }
 }

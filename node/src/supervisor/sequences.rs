@@ -79,6 +79,10 @@ impl Sequences {
         self.active.is_empty()
     }
 
+    pub(super) fn has_any_for(&self, model: &ModelName) -> bool {
+        self.active.values().any(|active| active.request.model == *model)
+    }
+
     pub(super) fn activity(&self, model: &ModelName, is_loaded: bool) -> Activity {
         let own =
             || self.active.values().filter(|active| active.request.model == *model && !active.is_copy());

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use pomona_common::Class;
 use pomona_common::machine::capacity::{EngineCapacity, NodeCapacity};
 use pomona_common::machine::report::EngineReport;
-use pomona_common::machine::speed::ModelSpeeds;
+use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
+use pomona_common::{Class, ModelName};
 use tokio::time::Instant;
 
 use super::view::EngineView;
@@ -42,6 +42,10 @@ impl EngineStatus {
 
     pub(super) fn capacity(&self) -> &NodeCapacity {
         &self.capacity
+    }
+
+    pub(super) fn speed(&self, model: &ModelName) -> Option<ModelSpeed> {
+        self.model_speeds.get(model).copied()
     }
 
     pub(super) fn configured_kv_bytes(&self) -> u64 {

@@ -42,7 +42,10 @@ pub(crate) struct EngineView {
     pub(super) failed_loads: BTreeSet<ModelName>,
     /// Models of the target.
     pub(crate) wanted: BTreeSet<ModelName>,
+    /// The models that answer, dormant ones too.
     pub(crate) loaded: BTreeSet<ModelName>,
+    /// The models whose memory is freed until their next request, with the bytes of their weights.
+    pub(crate) dormant: BTreeMap<ModelName, u64>,
     /// The loaded models that finish their answers before another model's turn.
     pub(crate) closed: BTreeSet<ModelName>,
     /// The versions that can answer: two of a model during its update.
@@ -99,6 +102,7 @@ impl EngineView {
             gpu_limits: self.gpu_limits.clone(),
             best_prefill_ms: self.best_prefill_ms.clone(),
             busiest_callers: self.busiest_callers.clone(),
+            dormant: self.dormant.keys().cloned().collect(),
             default_step_share: Some(BATCH_STEP_SHARE),
             ..NodeFacts::default()
         }

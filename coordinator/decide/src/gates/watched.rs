@@ -323,7 +323,8 @@ impl GateTracker {
             // A server of another program keeps its models.
             let record = observation.state.catalogue.get(*model);
             let is_ours = record.is_none_or(|record| !record.digests.is_adopted());
-            !self.personal.contains_key(*model) && !relocates && is_ours && is_free(model)
+            let frees_memory = is_ours && !observation.node.facts.dormant.contains(*model);
+            !self.personal.contains_key(*model) && !relocates && frees_memory && is_free(model)
         });
         others
             .max_by_key(|(model, bytes)| {

@@ -51,7 +51,7 @@ pub(crate) struct Site<'a> {
     pub(crate) holds: BTreeSet<&'a ModelName>,
     /// Bytes of the weights of the assigned models.
     planned: u64,
-    /// The part of `planned` that is not loaded yet.
+    /// The part of `planned` that is not loaded yet, or is dormant.
     coming: u64,
     /// Disk bytes of the assigned models that the node has yet to fetch.
     fetching: u64,
@@ -101,7 +101,7 @@ impl<'a> Site<'a> {
     pub(crate) fn take(&mut self, model: &'a ModelRecord) {
         if self.holds.insert(&model.name) {
             self.planned = self.planned.saturating_add(self.need(model));
-            if !self.node.loaded.contains(&model.name) {
+            if !self.node.is_resident(&model.name) {
                 self.coming = self.coming.saturating_add(self.need(model));
             }
             if self.stored(model).is_none() {
@@ -113,7 +113,7 @@ impl<'a> Site<'a> {
     pub(crate) fn give_up(&mut self, model: &ModelRecord) {
         if self.holds.remove(&model.name) {
             self.planned = self.planned.saturating_sub(self.need(model));
-            if !self.node.loaded.contains(&model.name) {
+            if !self.node.is_resident(&model.name) {
                 self.coming = self.coming.saturating_sub(self.need(model));
             }
             if self.stored(model).is_none() {

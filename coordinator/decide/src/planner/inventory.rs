@@ -73,6 +73,8 @@ pub struct NodeInventory {
     pub removed: BTreeSet<ModelName>,
     /// Models that are loaded and can serve requests.
     pub loaded: BTreeSet<ModelName>,
+    /// Those of them that take no memory until their next request.
+    pub dormant: BTreeSet<ModelName>,
     /// Loaded models with running or waiting requests.
     pub busy: BTreeSet<ModelName>,
     /// Loaded models whose requests wait for a slot.
@@ -129,6 +131,11 @@ impl NodeInventory {
             || (self.lacks_ngram_tables && model.digests.table_bytes().is_some())
     }
 
+    /// Whether a model's weights are in the node's memory now.
+    pub(crate) fn is_resident(&self, model: &ModelName) -> bool {
+        self.loaded.contains(model) && !self.dormant.contains(model)
+    }
+
     /// Whether the node is copying a model, or waits for a source to go on with that.
     pub fn has_begun_copy(&self, model: &ModelName) -> bool {
         self.copying.as_ref() == Some(model) || self.interrupted_copies.contains(model)
@@ -177,6 +184,7 @@ impl NodeInventory {
             has_adopted_engine: backend == Some(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,
             loaded: models_with(|_| true),
+            dormant: facts.dormant.clone(),
             busy: models_with(|model| model.running > 0 || model.waiting > 0),
             queued: models_with(|model| model.waiting > 0),
             batch_slots: report.engine.as_ref().map_or(0, batch_slots),

@@ -90,6 +90,7 @@ impl OwnStatus {
         node.gpu_limits.clone_from(&self.supervisor.view().borrow().gpu_limits);
         let progress = self.reporter.latest().borrow().progress.clone();
         node.loading = progress.into_iter().filter(|one| !one.is_copy).map(|one| one.model).collect();
+        node.dormant = self.supervisor.view().borrow().dormant.keys().cloned().collect();
         node.folder_problem = self.store.folder_problem();
         node.prefills = self.supervisor.prefills();
         node.comfort_watts = self.instructions.borrow().comfort;

@@ -78,6 +78,7 @@ impl Actor {
                 if !report.models.is_empty() && !self.models.is_loading() {
                     self.engine.on_serving();
                 }
+                self.models.on_report();
                 self.status.on_report(*report);
                 self.publish();
             }

@@ -24,6 +24,7 @@ impl Node {
             works: asked.any(|(_, one)| !may_stand(one.class, shed_level, self.pace, is_short)),
             loads: !self.loading.is_empty(),
             can_sing: self.engine.models().next().is_some(),
+            checks_once: self.mac.kind.role == pomona_common::MachineRole::Laptop,
         };
         drop(asked);
         match self.watchdog.tick(seen) {
