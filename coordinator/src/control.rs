@@ -228,9 +228,10 @@ fn unsent(
     updates.extend(sent.updates(state, id, number));
     updates.extend(report.and_then(|report| sent.comfort(state, id, &report.machine.chip)));
     updates.extend(sent.contexts(state, id, &backend.sessions));
-    updates.extend(sent.facts(state, id, backend, peers));
     updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
     updates.extend(fetch_orders::unsent(state, id, connected, &backend.sessions));
+    // After the orders, because the facts say which of them wait.
+    updates.extend(sent.facts(state, id, backend, peers));
     let version = connected.session.version();
     updates.into_iter().map(|update| update.for_protocol(version)).collect()
 }

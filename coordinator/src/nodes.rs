@@ -13,3 +13,4 @@ pub(crate) mod rented;
 pub(crate) mod sessions;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+mod wanted_copies;

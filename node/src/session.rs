@@ -270,6 +270,8 @@ impl SessionContext {
                     if changed.is_err() {
                         break;
                     }
+                    // With each report, since the set also changes when another coordinator's session ends.
+                    self.fetcher.pause(coordinators.paused_copies());
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
                     self.send_report(send, &reported, coordinators).await?;
@@ -428,6 +430,7 @@ impl SessionContext {
                     self.instructed.set_timed(timed.clone());
                 }
                 coordinators.learn_facts(session.peer().role, *facts);
+                self.fetcher.pause(coordinators.paused_copies());
             }
             CoordinatorMessage::Members(members) => {
                 self.members.send_replace(Arc::new(members.into_iter().collect()));

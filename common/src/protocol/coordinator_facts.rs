@@ -25,6 +25,9 @@ pub struct CoordinatorFacts {
     /// Models with `--keep SECONDS`, which never become dormant. Coordinators before 0.10.0 send none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timed: Option<BTreeSet<ModelName>>,
+    /// For each copy that this coordinator wants the node to make, whether it may run now. One that none allows pauses.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub copies: BTreeMap<ModelName, bool>,
 }
 
 /// The coordinators that were removed or given up.

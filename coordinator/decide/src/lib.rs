@@ -13,6 +13,7 @@ mod batch_quota;
 pub mod batch_slots;
 pub mod command;
 pub mod coordinators;
+pub mod copy_sources;
 pub mod dispatch;
 mod fallback;
 pub mod gates;

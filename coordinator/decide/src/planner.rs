@@ -26,6 +26,7 @@ mod giving_way;
 mod inventory;
 mod jobs;
 mod last_copies;
+mod offers;
 mod own_copies;
 mod rejection;
 mod score;

@@ -28,6 +28,8 @@ pub struct ProposedVersion<'a> {
 /// How far a node that holds a model is with a proposed version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HolderStage {
+    /// It is a laptop on battery, and goes on with its own version. The update does not wait for it.
+    AwaitsMains,
     Copying,
     Loading,
     Ready,
@@ -43,6 +45,8 @@ pub struct VersionCopy {
     /// Has the name of a [next version](ModelName::next_version).
     pub record: ModelRecord,
     pub sources: Vec<NodeId>,
+    /// The node that proposes the version; `None` once the catalogue has it.
+    pub proposed_by: Option<NodeId>,
 }
 
 impl<'a> Updates<'a> {
@@ -98,8 +102,11 @@ impl<'a> Updates<'a> {
         let mut is_on_shared = false;
         for (id, node) in self.inventory {
             let is_holder = is_planned(id) && node.stored.iter().any(is_listed);
+            let spares_battery =
+                self.state.nodes.get(id).is_some_and(|record| node.spares_battery(record.role));
             if is_holder {
-                holders.insert(*id, stage_of(node));
+                let awaits_mains = spares_battery && !has_proposed(node);
+                holders.insert(*id, if awaits_mains { HolderStage::AwaitsMains } else { stage_of(node) });
             }
             is_on_shared |= !self.is_personal(*id) && (is_holder || has_proposed(node));
         }
@@ -127,7 +134,8 @@ impl<'a> Updates<'a> {
         if listed.is_some_and(|listed| listed.digests == proposed.record.digests) {
             return true;
         }
-        let holders = self.holders(proposed);
+        let mut holders = self.holders(proposed);
+        holders.retain(|_, stage| *stage != HolderStage::AwaitsMains);
         let is_ready = |stage: &HolderStage| *stage == HolderStage::Ready;
         let is_shared_ready = holders.iter().any(|(id, stage)| is_ready(stage) && !self.is_personal(*id));
         let is_awaited = |(id, stage): (&NodeId, &HolderStage)| match stage {
@@ -136,7 +144,7 @@ impl<'a> Updates<'a> {
             HolderStage::Copying | HolderStage::Loading | HolderStage::Blocked(_) => true,
             // The team's model must not move from the rack to a laptop.
             HolderStage::Failed(_) => !is_shared_ready && !self.is_personal(*id),
-            HolderStage::Ready => false,
+            HolderStage::AwaitsMains | HolderStage::Ready => false,
         };
         holders.is_empty() || (holders.values().any(is_ready) && !holders.iter().any(is_awaited))
     }
@@ -150,20 +158,20 @@ impl<'a> Updates<'a> {
     pub fn copies(&self) -> Vec<VersionCopy> {
         let mut copies = Vec::new();
         for listed in self.state.catalogue.values() {
-            let proposed = self.proposal(&listed.name).map(|proposal| proposal.version);
+            let proposal = self.proposal(&listed.name);
+            let (proposed, proposed_by) = proposal.map(|proposal| (proposal.version, proposal.by)).unzip();
             let holders = proposed.map(|version| self.holders(version)).unwrap_or_default();
             for (id, node) in self.inventory {
                 let wanted = match (proposed, holders.get(id)) {
-                    (Some(version), Some(HolderStage::Copying | HolderStage::Blocked(_)))
-                        if !node.versions.is_empty() =>
-                    {
-                        Some((&version.record, version.files.as_str()))
-                    }
+                    (
+                        Some(version),
+                        Some(HolderStage::AwaitsMains | HolderStage::Copying | HolderStage::Blocked(_)),
+                    ) if !node.versions.is_empty() => Some((&version.record, version.files.as_str())),
                     (Some(_), _) => None,
                     (None, _) => self.missing_update(node, listed),
                 };
                 if let Some((record, files)) = wanted {
-                    copies.extend(self.copy_to(*id, node, record, files));
+                    copies.extend(self.copy_to(*id, node, (record, files), proposed_by));
                 }
             }
         }
@@ -188,8 +196,8 @@ impl<'a> Updates<'a> {
         &self,
         id: NodeId,
         node: &NodeInventory,
-        record: &ModelRecord,
-        files: &str,
+        (record, files): (&ModelRecord, &str),
+        proposed_by: Option<NodeId>,
     ) -> Option<VersionCopy> {
         let is_rented = self.state.nodes.get(&id)?.role == MachineRole::Rented;
         if (is_rented && self.state.clouds.is_private(&record.name)) || lacks_disk(node, record) {
@@ -205,6 +213,7 @@ impl<'a> Updates<'a> {
             node: id,
             record: ModelRecord { name: record.name.next_version(), ..record.clone() },
             sources: sources.map(|(id, _)| *id).collect(),
+            proposed_by,
         })
     }
 }

@@ -48,7 +48,8 @@ async fn copy(
     let snapshot = connected.snapshot();
     let has_begun = snapshot.facts.interrupted_copies.contains(&model)
         || snapshot.progress_of(&model).is_some_and(|running| running.is_copy);
-    if requested.contains(&model) || has_begun {
+    // An update is checked each time, since its test load may fail.
+    if (requested.contains(&model) || has_begun) && snapshot.stored_as(&model).is_none() {
         policy_allows_copy(&state, id, &model).map_err(refused)?;
     } else {
         let others = requested.iter().filter_map(|name| state.catalogue.get(name));
@@ -66,7 +67,7 @@ async fn copy(
             record_action(&admin, "model.pull", name, node.clone()).await;
             admin.backend.sessions.request_copy(id, &model);
         }
-        copy_stage(&admin, &connected, record)
+        copy_stage(&admin, (id, &connected), record)
     };
     Ok(NodeProgress { node, stage })
 }
@@ -76,7 +77,11 @@ fn blocked(reason: impl ToString) -> Stage {
     Stage::Blocked { reason }
 }
 
-fn copy_stage(admin: &Admin, node: &Connected, record: &ModelRecord) -> Stage {
+fn copy_stage(admin: &Admin, (id, node): (NodeId, &Connected), record: &ModelRecord) -> Stage {
+    if let Some(wait) = admin.backend.sessions.copy_wait(id, &record.name) {
+        return Stage::waiting(wait.to_string());
+    }
+
     let snapshot = node.snapshot();
     if snapshot.progress_of(&record.name).is_some() {
         return copying_stage(&snapshot, &record.name);

@@ -10,10 +10,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pomona_admin::access::Caller;
 use pomona_admin::models::{self as api, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, Stage};
 use pomona_admin::unknown_name;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
-use pomona_common::{ModelName, NodeId, limits};
+use pomona_common::{MachineRole, ModelName, NodeId, limits};
 use pomona_decide::{Command, Replicas};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -172,6 +173,16 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
     write(admin, Command::SetPolicy { model: model.clone(), policy }).await?;
     let stopped: Vec<_> = pull.nodes.iter().copied().filter(|id| state.is_stopped_on(model, *id)).collect();
     admin.backend.dispatcher.resume(model, &stopped).await;
+
+    // An operator's pull to the laptop at hand is its owner's, and so runs on battery too.
+    let is_at_hand = |id: &&NodeId| match caller.origin {
+        Caller::Node(node) => node == **id,
+        Caller::Local => state.coordinator_beside(**id) == Some(admin.backend.replica.number()),
+    };
+    let is_laptop = |id: &&NodeId| state.nodes.get(id).is_some_and(|node| node.role == MachineRole::Laptop);
+    if let Some(own) = pull.nodes.iter().filter(is_laptop).find(is_at_hand) {
+        admin.backend.sessions.request_copy(*own, model);
+    }
 
     let copied = async {
         let mut watch = PullWatch::default();

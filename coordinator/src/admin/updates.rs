@@ -42,7 +42,9 @@ fn stage(admin: &Admin, node: NodeId, model: &ModelName, holder: HolderStage) ->
     let waiting = || waiting_stage(admin, &admin.backend.replica.known(), node, &next);
 
     match holder {
-        HolderStage::Copying => waiting().unwrap_or_else(|| copying_stage(&snapshot, &next)),
+        HolderStage::AwaitsMains | HolderStage::Copying => {
+            waiting().unwrap_or_else(|| copying_stage(&snapshot, &next))
+        }
         HolderStage::Loading => Stage::Loading { done: 0, total: 0 },
         HolderStage::Ready => Stage::Ready,
         HolderStage::Blocked(reason) => waiting().unwrap_or(Stage::Blocked { reason }),

@@ -208,7 +208,10 @@ impl SentState {
         let timed = policies
             .filter(|(model, policy)| matches!(policy.keep, Keep::Ttl(_)) && may_know(state, node, model));
 
+        let copies = backend.sessions.with_orders(node, |book| book.may_run());
+
         let facts = CoordinatorFacts {
+            copies: copies.unwrap_or_default(),
             timed: Some(timed.map(|(model, _)| model.clone()).collect()),
             withheld,
             lacks_models: !is_team_ready(state, &backend.sessions),

@@ -8,7 +8,7 @@ use pomona_common::{ModelRecord, NodeId};
 use pomona_decide::updates::Updates;
 use pomona_decide::{AuditRecord, Audited, ClusterState, Command, Inventory};
 
-fn is_operator(state: &ClusterState, node: NodeId) -> bool {
+pub(crate) fn is_operator(state: &ClusterState, node: NodeId) -> bool {
     Caller::Node(node).role(state) == Role::Operator || state.coordinator_beside(node).is_some()
 }
 

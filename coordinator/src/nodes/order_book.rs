@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{ModelName, ModelRecord, NodeId, limits};
+use pomona_decide::copy_sources::CopyWait;
 
 /// Time for the planner to want a copy again after an interruption, even if a new leader has to be elected first.
 const REPLAN_TIME: Duration = Duration::from_secs(20);
@@ -53,6 +54,8 @@ pub(crate) struct OrderBook {
     /// Start of the session that has the orders.
     session: Option<Instant>,
     orders: BTreeMap<ModelName, Order>,
+    /// The wanted copies that must not run now. Their orders stay, and so does what has arrived.
+    pub(crate) waits: BTreeMap<ModelName, CopyWait>,
     /// Models that the node has asked for outside the plan, and since when.
     pub(crate) requested: BTreeMap<ModelName, Instant>,
 }
@@ -60,6 +63,31 @@ pub(crate) struct OrderBook {
 impl OrderBook {
     pub(crate) fn open_order(&self, model: &ModelName) -> Option<&Order> {
         self.orders.get(model).filter(|order| order.cancelled_at.is_none())
+    }
+
+    /// Whether this coordinator may relay a model from a holder to the node.
+    pub(crate) fn permits(&self, model: &ModelName, holder: NodeId) -> bool {
+        !self.waits.contains_key(model)
+            && self.open_order(model).is_none_or(|order| order.sources.holders.contains(&holder))
+    }
+
+    /// For each copy that is ordered or waits, whether it may run now.
+    pub(crate) fn may_run(&self) -> BTreeMap<ModelName, bool> {
+        let ordered = self.orders.keys().filter(|model| self.open_order(model).is_some());
+        let waiting = self.waits.keys().map(|model| (model.clone(), false));
+        ordered.map(|model| (model.clone(), true)).chain(waiting).collect()
+    }
+
+    /// Notes the copies that wait, and returns all wanted ones. Those have no sources.
+    pub(crate) fn set_waits<'a>(
+        &mut self,
+        wanted: Vec<(&'a ModelRecord, Result<Sources, CopyWait>)>,
+    ) -> Vec<(&'a ModelRecord, Sources)> {
+        let waits = wanted
+            .iter()
+            .filter_map(|(record, sources)| Some((record.name.clone(), *sources.as_ref().err()?)));
+        self.waits = waits.collect();
+        wanted.into_iter().map(|(record, sources)| (record, sources.unwrap_or_default())).collect()
     }
 
     /// Ends a request, and the wait of an order that the plan does not want.

@@ -8,6 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::join::duplicate_message;
 use pomona_common::{KeyPrint, ModelName, NodeId, limits};
 use pomona_decide::TeamOffer;
+use pomona_decide::copy_sources::CopyWait;
 use pomona_link::{CloseCode, LinkError};
 use pomona_raft::Replica;
 
@@ -79,6 +80,17 @@ impl Sessions {
         if let Some(book) = self.order_books.lock().get_mut(&node) {
             book.withdraw(model);
         }
+    }
+
+    /// Why a connected node's copy of a model, or of a next version, waits.
+    pub(crate) fn copy_wait(&self, node: NodeId, model: &ModelName) -> Option<CopyWait> {
+        self.get(node)?;
+        self.with_orders(node, |book| book.waits.get(model).copied())?
+    }
+
+    /// Reads the copies that this coordinator has ordered from a node.
+    pub(crate) fn with_orders<T>(&self, node: NodeId, read: impl FnOnce(&OrderBook) -> T) -> Option<T> {
+        self.order_books.lock().get(&node).map(read)
     }
 
     pub(crate) fn requested_copies(&self, node: NodeId) -> Vec<ModelName> {

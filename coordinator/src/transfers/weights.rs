@@ -400,6 +400,8 @@ impl WeightsRelay {
             };
             has_it && *id != asker && node.gives_through()
         });
+
+        self.sessions.with_orders(asker, |book| nodes.retain(|id, _| book.permits(model, *id)));
         nodes
     }
 }

@@ -355,6 +355,16 @@ impl Coordinators {
         self.0.facts.lock().values().any(|facts| facts.withheld.contains(model))
     }
 
+    /// The copies that a coordinator wants and none allows now. Only one coordinator knows of an owner's pull, so any may
+    /// allow a copy. `None` before any has said so.
+    pub(crate) fn paused_copies(&self) -> Option<BTreeSet<ModelName>> {
+        let facts = self.0.facts.lock();
+        let is_allowed =
+            |model: &ModelName| facts.values().any(|facts| facts.copies.get(model) == Some(&true));
+        let wanted = facts.values().flat_map(|facts| facts.copies.keys());
+        (!facts.is_empty()).then(|| wanted.filter(|model| !is_allowed(model)).cloned().collect())
+    }
+
     /// Whether a coordinator in reach may have a model for any client.
     pub(crate) fn offer_models(&self) -> bool {
         let reachable = self.reachable();

@@ -15,7 +15,7 @@ use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::weights::CopySource;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_link::{Identity, TransferThrottle};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +45,7 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Fetcher {
     orders: mpsc::Sender<FetchOrder>,
+    paused: watch::Sender<BTreeSet<ModelName>>,
     status: Arc<Mutex<Status>>,
 }
 
@@ -72,7 +73,9 @@ impl Fetcher {
     ) -> Self {
         let (orders, receiver) = mpsc::channel(ORDER_QUEUE_CAPACITY);
         let status = Arc::<Mutex<Status>>::default();
+        let paused = watch::Sender::default();
         let worker = FetchWorker {
+            paused: paused.subscribe(),
             id,
             models,
             vault,
@@ -87,12 +90,19 @@ impl Fetcher {
         tasks.spawn(async move {
             stop.run_until_cancelled(worker.run(receiver)).await;
         });
-        Self { orders, status }
+        Self { orders, paused, status }
     }
 
     /// Queues an order. A full queue drops it, and the coordinator's next change repeats it.
     pub(crate) fn submit(&self, order: FetchOrder) {
         let _ = self.orders.try_send(order);
+    }
+
+    /// Sets the copies that must not run now. They keep their orders, and what has arrived. `None` changes nothing.
+    pub(crate) fn pause(&self, models: Option<BTreeSet<ModelName>>) {
+        if let Some(models) = models {
+            self.paused.send_if_modified(|paused| std::mem::replace(paused, models) != *paused);
+        }
     }
 
     /// Has the hub asked first from now on.
@@ -125,6 +135,7 @@ struct FetchWorker {
     began: Instant,
     credentials: Arc<Credentials>,
     pace: TransferThrottle,
+    paused: watch::Receiver<BTreeSet<ModelName>>,
     status: Arc<Mutex<Status>>,
 }
 
@@ -138,21 +149,25 @@ struct Backlog {
 impl FetchWorker {
     /// Fetches one model at a time: together they would only share the link.
     async fn run(self, mut incoming: mpsc::Receiver<FetchOrder>) {
-        let mut backlog = Backlog::default();
+        let (mut backlog, mut paused) = (Backlog::default(), self.paused.clone());
         loop {
             while let Ok(order) = incoming.try_recv() {
                 self.note(&mut backlog, order);
             }
-            let pause = match backlog.orders.next() {
+            let next = backlog.orders.next(&paused.borrow_and_update());
+            let pause = match next {
                 Some(order) => self.attempt(&order, &mut backlog, &mut incoming).await,
                 None => Duration::MAX,
             };
 
             // A new order may name a source that has returned.
-            match tokio::time::timeout(pause, incoming.recv()).await {
-                Ok(Some(order)) => self.note(&mut backlog, order),
-                Ok(None) => return,
-                Err(_) => {}
+            tokio::select! {
+                order = tokio::time::timeout(pause, incoming.recv()) => match order {
+                    Ok(Some(order)) => self.note(&mut backlog, order),
+                    Ok(None) => return,
+                    Err(_) => {}
+                },
+                Ok(()) = paused.changed() => {}
             }
         }
     }
@@ -166,13 +181,16 @@ impl FetchWorker {
     ) -> Duration {
         let (name, stop) = (&order.record.name, CancellationToken::new());
         let mut history = backlog.histories.remove(name).unwrap_or_default();
-        let mut ending_order = None;
+        let (mut ending_order, mut paused) = (None, self.paused.clone());
 
         let fetched = {
             let mut fetching = pin!(self.fetch_model(order, &mut history, &stop));
             loop {
                 tokio::select! {
                     fetched = &mut fetching => break fetched,
+                    true = async { paused.wait_for(|paused| paused.contains(name)).await.is_ok() }, if !stop.is_cancelled() => {
+                        stop.cancel();
+                    }
                     Some(new) = incoming.recv(), if ending_order.is_none() => {
                         if new.ends(&order.record) {
                             stop.cancel();
@@ -197,6 +215,10 @@ impl FetchWorker {
                     tracing::info!(model = %name, "copied the model from other nodes");
                 }
                 self.forget(backlog, name);
+            }
+            Err(FetchError::Stopped) if ending_order.is_none() => {
+                tracing::info!(model = %name, "the copy waits for a laptop");
+                self.status.lock().interrupted.insert(name.clone());
             }
             Err(FetchError::Stopped) => {
                 tracing::info!(model = %name, "stopped a copy that is no longer wanted")

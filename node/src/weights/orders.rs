@@ -1,6 +1,6 @@
 //! The open orders to fetch models, merged from all coordinators. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Bound;
 
@@ -61,10 +61,10 @@ impl Orders {
     }
 
     /// Takes orders round robin, so that a model that keeps failing blocks no other.
-    pub(super) fn next(&mut self) -> Option<FetchOrder> {
+    pub(super) fn next(&mut self, paused: &BTreeSet<ModelName>) -> Option<FetchOrder> {
         let after = self.last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        let next = self.open.range::<ModelName, _>((after, Bound::Unbounded)).next();
-        let (name, order) = next.or(self.open.first_key_value())?;
+        let mut in_turn = self.open.range::<ModelName, _>((after, Bound::Unbounded)).chain(&self.open);
+        let (name, order) = in_turn.find(|(name, _)| !paused.contains(*name))?;
 
         self.last = Some(name.clone());
         Some(order.clone())
@@ -96,11 +96,15 @@ mod tests {
         let mut orders = Orders::default();
         ["a", "b", "c"].into_iter().for_each(|name| orders.add(order(name, "w", &[1])));
 
-        let tried: Vec<_> = (0..4).map(|_| orders.next().unwrap().record.name.to_string()).collect();
+        let tried: Vec<_> =
+            (0..4).map(|_| orders.next(&BTreeSet::new()).unwrap().record.name.to_string()).collect();
         assert_eq!(tried, ["a", "b", "c", "a"]);
 
         orders.remove(&"a".parse().unwrap());
-        assert_eq!(orders.next().unwrap().record.name.as_str(), "b", "the last one is done");
+        assert_eq!(orders.next(&BTreeSet::new()).unwrap().record.name.as_str(), "b", "the last one is done");
+
+        let paused = BTreeSet::from(["c".parse().unwrap()]);
+        assert_eq!(orders.next(&paused).unwrap().record.name.as_str(), "b", "the next one is paused");
     }
 
     #[test]

@@ -10,7 +10,9 @@ use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
+use crate::copy_sources::CopyWait;
 use crate::planner::inventory::NodeInventory;
+use crate::planner::offers::{Offers, offers};
 use crate::planner::rejection::Rejected;
 use crate::records::lease::Phase;
 use crate::records::placement::{Availability, ModelPolicy, Replicas};
@@ -45,8 +47,7 @@ pub(crate) struct Site<'a> {
     pub(crate) unplaced: BTreeSet<&'a ModelName>,
     /// The models on the node's disk, sorted by name.
     stored: Vec<&'a ModelRecord>,
-    /// For each weights digest stored on a connected node: whether any node that stores it lets others copy it.
-    offered: Rc<BTreeMap<&'a str, bool>>,
+    offered: Rc<Offers<'a>>,
     /// The models that the plan assigns to the node so far.
     pub(crate) holds: BTreeSet<&'a ModelName>,
     /// Bytes of the weights of the assigned models.
@@ -58,12 +59,12 @@ pub(crate) struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    pub(crate) fn new(
+    fn new(
         state: &'a ClusterState,
         id: NodeId,
         record: &'a NodeRecord,
         node: &'a NodeInventory,
-        offered: Rc<BTreeMap<&'a str, bool>>,
+        offered: Rc<Offers<'a>>,
         now_s: u64,
     ) -> Self {
         let mut stored: Vec<&ModelRecord> =
@@ -182,7 +183,7 @@ impl<'a> Site<'a> {
             {
                 Err(Rejected::NotCopied)
             }
-            None => match self.offered.get(model.digests.weights.as_str()) {
+            None => match self.offered.get(model.digests.weights.as_str()).map(|offer| offer.is_shared) {
                 // Another node stores the weights, and lets this node copy them.
                 Some(true) => Ok(()),
                 Some(false) => Err(Rejected::Withheld),
@@ -460,7 +461,23 @@ impl<'a> Site<'a> {
         if self.node.report_age.is_late() {
             return Err(Rejected::Suspected);
         }
+        if !pinned && self.stored(model).is_none() {
+            self.may_copy_now(model).map_err(Rejected::CopyWaits)?;
+        }
         self.fits_on_disk(model, 0)
+    }
+
+    /// Checks that an automatic copy would begin. One that waits would hold memory, and stand for a replica elsewhere.
+    fn may_copy_now(&self, model: &ModelRecord) -> Result<(), CopyWait> {
+        if self.node.spares_battery(self.record.role) {
+            return Err(CopyWait::OnBattery);
+        }
+        let offer = self.offered.get(model.digests.weights.as_str());
+        if offer.is_some_and(|offer| offer.reaches(self.node)) {
+            Ok(())
+        } else {
+            Err(CopyWait::SourceOnBattery)
+        }
     }
 
     /// Checks that the model's weights fit on the node's disk, leaving `reserved` more bytes free. Always succeeds if
@@ -546,14 +563,7 @@ pub(crate) fn sites<'a>(
     inventory: &'a BTreeMap<NodeId, NodeInventory>,
     now_s: u64,
 ) -> BTreeMap<NodeId, Site<'a>> {
-    let mut offered: BTreeMap<&str, bool> = BTreeMap::new();
-    for node in inventory.values().filter(|node| node.serves) {
-        // The weights of an external server, such as Ollama, are never copied to other nodes.
-        for model in node.stored.iter().filter(|model| !model.digests.is_adopted()) {
-            *offered.entry(&model.digests.weights).or_default() |= node.audience.is_team();
-        }
-    }
-    let offered = Rc::new(offered);
+    let offered = Rc::new(offers(state, inventory));
     inventory
         .iter()
         .filter_map(|(id, node)| {

@@ -9,7 +9,7 @@ use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol_versions::{ENCODINGS_SINCE, NGRAM_TABLES_SINCE, TURNS_SINCE, YES_NO_SINCE};
-use pomona_common::{Audience, ModelName, ModelRecord, NodeId};
+use pomona_common::{Audience, MachineRole, ModelName, ModelRecord, NodeId};
 use pomona_routing::ReportAge;
 
 use crate::batch_slots::batch_slots;
@@ -129,6 +129,10 @@ impl NodeInventory {
         (self.lacks_encoders && !model.task().is_chat())
             || (self.lacks_yes_no && model.digests.is_yes_no())
             || (self.lacks_ngram_tables && model.digests.table_bytes().is_some())
+    }
+
+    pub fn spares_battery(&self, role: MachineRole) -> bool {
+        role == MachineRole::Laptop && self.supply == Some(Supply::Battery)
     }
 
     /// Whether a model's weights are in the node's memory now.

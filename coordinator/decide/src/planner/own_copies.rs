@@ -22,6 +22,8 @@ pub fn admit_own_copy(
     match site.may_hold(model) {
         // The node's owner may fetch a model again after deleting it.
         Ok(()) | Err(Rejected::NotCopied | Rejected::NotStored) => {}
+        // The owner may want an update that waits for mains.
+        Err(Rejected::OtherContents) if site.is_outdated(model) && !site.has_failed(model) => {}
         Err(rejected) => return Err(rejected),
     }
     if site.stored(model).is_some() {

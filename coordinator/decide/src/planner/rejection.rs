@@ -4,6 +4,8 @@ use std::fmt;
 
 use pomona_common::MachineRole;
 
+use crate::copy_sources::CopyWait;
+
 /// Why a node does not take a model.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Rejected {
@@ -64,6 +66,8 @@ pub enum Rejected {
         /// The GPU's limit in bytes.
         limit: u64,
     },
+    /// An automatic copy would wait for a laptop's mains.
+    CopyWaits(CopyWait),
     /// The folder of the node's models is missing or unreadable.
     NoFolder,
     /// The node's disk has no room for the weights.
@@ -91,6 +95,7 @@ pub enum Rejected {
 }
 
 impl fmt::Display for Rejected {
+    #[expect(clippy::too_many_lines, reason = "a table with one text for each variant")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Rejected::Away => f.write_str("not connected"),
@@ -152,6 +157,7 @@ impl fmt::Display for Rejected {
                 Gib(*room),
                 Gib(*limit)
             ),
+            Rejected::CopyWaits(wait) => wait.fmt(f),
             Rejected::NoFolder => f.write_str("its models' folder is missing or unreadable: see `pomona status`"),
             Rejected::NoDisk { need, room } => {
                 write!(f, "needs {} of disk, room for {}", Gib(*need), Gib(*room))
@@ -190,7 +196,8 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::NoEngine
         | Rejected::NoEncoders => 3,
         Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
-        Rejected::NoFolder
+        Rejected::CopyWaits(_)
+        | Rejected::NoFolder
         | Rejected::UnknownMemory
         | Rejected::Suspected
         | Rejected::Quarantined

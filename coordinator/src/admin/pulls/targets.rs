@@ -23,6 +23,7 @@ pub(super) struct Candidate {
     /// Its store's state for the model; `None` if it is too old to download on request, or does not answer.
     download: Option<StoreReply>,
     is_outdated: bool,
+    spares_battery: bool,
     disk_free: u64,
 }
 
@@ -64,6 +65,7 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             problem,
             download,
             is_outdated: connected.as_ref().is_some_and(|node| node.session.version() < STORE_REQUESTS_SINCE),
+            spares_battery: inventory.get(id).is_some_and(|node| node.spares_battery(record.role)),
             disk_free: connected.and_then(|node| node.snapshot().disk_free).unwrap_or(0),
         }
     });
@@ -100,13 +102,15 @@ pub(super) fn select<'a>(
     })
 }
 
-/// Prefers the node that is downloading, one that may have the token, one with a download to resume, and free disk.
+/// Prefers the node that is downloading, one that may have the token, one on mains, one with a download to resume, and
+/// free disk.
 pub(super) fn downloader<'a>(targets: &[&'a Candidate], has_token: bool) -> Result<&'a Candidate, String> {
     let able = targets.iter().filter(|node| node.download.is_some());
     let best = able.max_by_key(|node| {
         (
             matches!(node.download, Some(StoreReply::Pulling { .. })),
             has_token && node.role != MachineRole::Rented,
+            !node.spares_battery,
             node.download != Some(StoreReply::Idle),
             node.disk_free,
         )
@@ -135,6 +139,7 @@ mod tests {
             problem: None,
             download: Some(StoreReply::Idle),
             is_outdated: false,
+            spares_battery: false,
             disk_free: number.into(),
         }
     }
