@@ -67,6 +67,7 @@ pub struct Connected {
     instance: u64,
     since: u64,
     sent_generation: Option<u64>,
+    sent_kept: Vec<pomona_common::ModelName>,
     sent_evict: bool,
     sent_shedding: Option<Shedding>,
 }
@@ -329,6 +330,13 @@ impl Coordinator {
                 connected.sent_generation = Some(target.generation);
                 send(CoordinatorMessage::Target(target.clone()));
             }
+            let policies = self.state.placement.policies.iter();
+            let kept = policies.filter(|(_, policy)| policy.keeps_on(*id)).map(|(model, _)| model);
+            if !kept.clone().eq(&connected.sent_kept) {
+                connected.sent_kept = kept.cloned().collect();
+                let models = connected.sent_kept.iter().cloned().collect();
+                send(CoordinatorMessage::Kept { applied: self.state.recent.index(), models });
+            }
             let shedding = self.state.shedding(*id);
             if connected.sent_shedding != Some(shedding) {
                 connected.sent_shedding = Some(shedding);
@@ -436,6 +444,7 @@ impl Coordinator {
             instance: 0,
             since,
             sent_generation: None,
+            sent_kept: Vec::new(),
             sent_evict: false,
             sent_shedding: None,
         };

@@ -1,5 +1,6 @@
 //! A node: contacts, sessions, the target it follows, its engine, its reports, and its own endpoint.
 
+mod dormancy;
 mod endpoint;
 mod ingress;
 mod offload;
@@ -34,6 +35,7 @@ use crate::machine::Machine;
 use crate::policy::Rules;
 use crate::quotas::Quota;
 use crate::wire::{End, IDLE_TIMEOUT_MS, Wire};
+use dormancy::Dormancy;
 pub use offload::Offload;
 use turns::ModelTurns;
 
@@ -55,6 +57,7 @@ pub struct Node {
     slept_ms: Option<u64>,
     pub generation: u64,
     turns: ModelTurns,
+    dormancy: Dormancy,
     pub load_ms: u64,
     /// Whether it reports the use of its models. That decides nothing where they fit side by side.
     pub reports_use: bool,
@@ -149,6 +152,7 @@ impl Node {
             share: Share::Always,
             declines_since: None,
             loading: BTreeMap::new(),
+            dormancy: Dormancy::default(),
             engine: Engine::new(knobs.clone(), 0),
             answers: Answers::default(),
             knobs,
@@ -307,8 +311,9 @@ impl Node {
         }));
         let speeds = NodeMessage::Speeds(self.engine.speeds());
         let model_speeds = NodeMessage::ModelSpeeds(self.engine.model_speeds());
-        let capacity = NodeMessage::Capacity(Box::new(self.engine.capacity()));
-        let facts = self.reports_use.then(|| NodeMessage::Facts(Box::new(self.facts(now))));
+        let capacity = NodeMessage::Capacity(Box::new(self.dormancy.add_to_capacity(self.engine.capacity())));
+        let has_facts = self.reports_use || self.mac.kind.role == pomona_common::MachineRole::Laptop;
+        let facts = has_facts.then(|| NodeMessage::Facts(Box::new(self.facts(now))));
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
@@ -327,7 +332,7 @@ impl Node {
             version: REPORT_VERSION,
             wall_ms: self.now_s(now) * 1000,
             machine: self.mac.report(),
-            engine: Some(self.engine.report()),
+            engine: Some(self.dormancy.add_to_report(self.engine.report())),
             reached_generation: self.generation,
             kv_budget_bytes: self.knobs.kv_budget_bytes,
             ..NodeReport::default()
@@ -448,6 +453,10 @@ impl Node {
                 self.went_back |= target.generation < self.generation;
                 self.generation = target.generation;
                 self.set_target(target.models.into_keys().collect(), now)
+            }
+            CoordinatorMessage::Kept { models, .. } => {
+                self.dormancy.kept = models;
+                Vec::new()
             }
             CoordinatorMessage::Shedding { applied, shedding } if applied >= self.shedding.0 => {
                 self.shedding = (applied, shedding);

@@ -1,5 +1,6 @@
 //! Clusters that come through whatever happens.
 
+mod dormancy;
 mod kv;
 mod memory;
 mod offload;

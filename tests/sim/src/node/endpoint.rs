@@ -124,7 +124,13 @@ impl Node {
             id: self.id,
             now: self.clock(now),
             shed_level: self.shedding.1.shed_level,
-            loaded: self.engine.models().map(|record| record.name.clone()).collect(),
+            loaded: self
+                .engine
+                .models()
+                .map(|record| &record.name)
+                .chain(self.dormancy.listed.keys())
+                .cloned()
+                .collect(),
             expected: self.loading.keys().cloned().collect(),
             reachable: self.sessions.keys().copied().collect(),
             offload: self.offload.as_ref(),

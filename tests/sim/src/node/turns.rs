@@ -74,6 +74,7 @@ impl Node {
         if !is_answer || !(turns.admits(&request.model) || request.hints.awaits_place) {
             return Some(not_placed(&request.model));
         }
+        self.dormancy.on_request(&request.model, now);
         self.turns.parked.insert(asker, Parked { request, is_behind: false });
         Some(GenerationEvent::Granted)
     }
@@ -98,7 +99,9 @@ impl Node {
 
     /// Loads and unloads models to match the current turn.
     pub(super) fn follow_target(&mut self, now: u64) -> Vec<Effect> {
-        let (target, awake) = (self.turns.turns.current().clone(), self.machine.awake(now));
+        let (mut target, awake) = (self.turns.turns.current().clone(), self.machine.awake(now));
+        self.review_dormancy(&target, now);
+        target.retain(|model| !self.is_dormant(model));
         self.loading.retain(|model, _| target.contains(model));
         for model in &target {
             let is_stored = self.stored.iter().any(|record| record.name == *model);
@@ -115,7 +118,8 @@ impl Node {
     }
 
     pub(super) fn facts(&self, now: u64) -> NodeFacts {
-        NodeFacts { uses: Some(self.turns.turns.uses(self.clock(now))), ..NodeFacts::default() }
+        let uses = self.reports_use.then(|| self.turns.turns.uses(self.clock(now)));
+        NodeFacts { uses, dormant: self.dormancy.asleep.clone(), ..NodeFacts::default() }
     }
 
     fn submit(&mut self, asker: Asker, request: Request) -> Option<GenerationEvent> {
