@@ -3,7 +3,7 @@
 use std::fs;
 
 use pomona_store::blocks;
-use pomona_tests::{Machine, SOON, agent, eventually, get_from, send};
+use pomona_tests::{Machine, SOON, agent, eventually, get_from, post_to, send};
 use serde_json::{Value, json};
 
 use crate::coordinators::founder;
@@ -96,6 +96,43 @@ fn real_engine_restores_a_turn_for_its_key_until_it_is_deleted() {
     machine.stop();
     assert!(machine.json(&["cache", "clear"])["files"].as_u64() > Some(0));
     assert_eq!(machine.json(&["cache"])["files"], 0);
+}
+
+#[test]
+fn a_one_off_chat_is_not_written_and_a_pause_of_writes_is_named() {
+    let mut machine = with_random_model();
+    machine.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
+    machine.configure("[disk_cache]\ndaily_write_mib = 4\n");
+    machine.set("POMONA_ENGINE_DEVICE", "cpu");
+    machine.start_up("mlx");
+    eventually("the model answers", SOON, || get_from(machine.coordinator, "/v1/ready").0 == 200);
+    let chat = |texts: &[&str]| {
+        let roles = ["user", "assistant"].into_iter().cycle();
+        let messages: Vec<_> =
+            roles.zip(texts).map(|(role, text)| json!({ "role": role, "content": text })).collect();
+        let body = json!({ "model": RANDOM_MODEL, "messages": messages, "max_tokens": 2 });
+        let (status, answer) = post_to(machine.coordinator, "/v1/chat/completions", &body);
+        assert_eq!(status, 200, "{answer}");
+        answer["pomona"][0]["disk_tokens"].as_u64().unwrap_or(0)
+    };
+    let cache = || machine.json(&["cache"]);
+
+    let (document, continued) =
+        (long_prompt("Doc")[..3000].to_owned(), long_prompt("Row")[..1100].to_owned());
+    eventually("a continued chat is written", SOON, || {
+        chat(&[&document]);
+        chat(&[&continued, "Yes.", "Which?"]);
+        cache()["files"].as_u64() >= Some(2)
+    });
+    assert!(cache()["writes_paused"].is_null());
+    send("KILL", machine.engine_pid());
+    assert_eq!(chat(&[&document]), 0);
+
+    let mut subjects = (100..999).map(|number| long_prompt(&number.to_string()));
+    eventually("long first turns use up the day's writes", SOON, || {
+        chat(&[&subjects.next().unwrap()]);
+        cache()["writes_paused"] == "daily_limit"
+    });
 }
 
 #[test]

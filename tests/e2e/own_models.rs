@@ -201,7 +201,7 @@ fn models_on_a_disk_that_is_not_mounted_are_named_until_it_is_back() {
     std::os::unix::fs::symlink(&disk, machine.path("node/models")).unwrap();
     machine.set("POMONA_ENGINE", "echo");
     let file = pomona_tests::gguf();
-    for command in [&["up"][..], &["doctor"], &["pull", file.to_str().unwrap(), "--name", "m"]] {
+    for command in [&["doctor"][..], &["pull", file.to_str().unwrap(), "--name", "m"]] {
         let (ok, out, errors) = machine.pomona(command);
         let said = out + &errors;
         assert!(!ok && said.contains("Backpack") && said.contains("connect its disk"), "{command:?}: {said}");
@@ -209,4 +209,40 @@ fn models_on_a_disk_that_is_not_mounted_are_named_until_it_is_back() {
     std::fs::create_dir(&disk).unwrap();
     machine.pull_model();
     assert!(!machine.pomona(&["doctor"]).1.contains("Backpack"));
+}
+
+#[test]
+fn a_node_starts_without_its_models_disk() {
+    let (mut mini, mut laptop, volumes) = (Machine::empty(), Machine::empty(), tempfile::tempdir().unwrap());
+    let (disk, unplugged) = (volumes.path().join("Backpack"), volumes.path().join("unplugged"));
+    mini.pull_model();
+    mini.start_up("echo");
+    laptop.pull_model();
+    laptop.join(&mini, &["token", "create", "--name", "laptop"]);
+    std::fs::rename(laptop.path("node/models"), &unplugged).unwrap();
+    std::os::unix::fs::symlink(&disk, laptop.path("node/models")).unwrap();
+    laptop.start_node("echo");
+
+    let answering = || {
+        let (_, answer) =
+            pomona_tests::post_to(laptop.node, "/v1/chat/completions", &pomona_tests::greedy("Hi", 1));
+        answer["pomona"][0]["node"].clone()
+    };
+    let warns = |text: &str| {
+        let (_, status, _) = mini.pomona(&["status"]);
+        status.contains("Backpack") && status.contains(text)
+    };
+    eventually("the rack answers", SOON, || answering() == mini.node_id());
+    eventually("the missing disk needs attention", SOON, || warns("connect its disk"));
+    assert!(!disk.exists());
+
+    std::fs::write(&disk, "not a folder").unwrap();
+    eventually("so does an unreadable one", SOON, || warns("Full Disk Access"));
+    let (ok, doctor, _) = laptop.pomona(&["doctor"]);
+    assert!(!ok && doctor.contains("cannot read its models"), "{doctor}");
+
+    std::fs::remove_file(&disk).unwrap();
+    std::fs::rename(&unplugged, &disk).unwrap();
+    eventually("the laptop answers from its disk", SOON, || answering() == laptop.node_id());
+    eventually("the warning has ended", SOON, || !warns(""));
 }

@@ -53,7 +53,7 @@ fn steps(at: &Machine, name: &str) -> u64 {
     seen(at, name)["report"]["engine"]["steps"].as_u64().unwrap_or_default()
 }
 
-fn wait_for_reports(at: &Machine, name: &str, count: u64) {
+pub(crate) fn wait_for_reports(at: &Machine, name: &str, count: u64) {
     let sequence = || seen(at, name)["report"]["sequence"].as_u64();
     let mut first = None;
     eventually("it reports", SOON, || {
@@ -176,34 +176,49 @@ fn after_days_without_power_the_cluster_forms_again() {
 }
 
 #[test]
-fn a_node_that_was_off_for_too_long_says_that_it_has_to_join_again() {
-    let mut coordinator = Machine::with_clocks();
-    coordinator.start_coordinator();
+fn a_node_returns_however_long_it_was_off_unless_it_was_removed() {
+    let coordinator = coordinator();
     let mut node = node(&coordinator, "rack", "echo");
-    let said = |node: &Machine| {
-        let (_, out, errors) = node.pomona(&["status"]);
-        out + &errors
+    let restart_on_day = |node: &mut Machine, day: u64| {
+        node.sleep(day * 24 * HOUR);
+        coordinator.sleep(day * 24 * HOUR);
+        node.start_node("echo");
     };
 
-    for (days, must_join) in [(10, false), (27, true)] {
+    for (day, returns_in_log) in [(10, 0), (27, 1), (800, 2)] {
         node.kill();
-        node.sleep(days * 24 * HOUR);
-        coordinator.sleep(days * 24 * HOUR);
-        node.start_node("echo");
-        eventually("the node is back, or says why not", SOON, || {
-            if must_join {
-                said(&node).contains("certificate expired")
-            } else {
-                node.pomona(&["plan", "show"]).0
-            }
-        });
-        assert!(!said(&node).contains("check the network"));
+        restart_on_day(&mut node, day);
+        eventually("the node is back", SOON, || node.pomona(&["plan", "show"]).0);
+        assert_eq!(crate::pulls::audited(&coordinator, "node.return").len(), returns_in_log, "day {day}");
     }
 
-    node.stop();
-    node.join(&coordinator, &["token", "create"]);
+    node.kill();
+    coordinator.json(&["node", "remove", "rack", "--force"]);
+    restart_on_day(&mut node, 900);
+    eventually("it is refused", SOON, || {
+        node.pomona(&["plan", "show"]).2.contains("no longer in the cluster")
+    });
+}
+
+#[test]
+fn a_join_takes_effect_in_a_running_node() {
+    let coordinator = coordinator();
+    let mut node = Machine::with_clocks();
     node.start_node("echo");
-    eventually("the remedy works", SOON, || node.pomona(&["plan", "show"]).0);
+    let is_connected = |name: &str| seen(&coordinator, name)["connected"] == true;
+    let restarts = || node.log().matches("restarting its node").count();
+
+    node.join(&coordinator, &["token", "create", "--name", "first"]);
+    eventually("a node without a cluster joins", SOON, || is_connected("first"));
+
+    coordinator.json(&["node", "remove", "first", "--force"]);
+    eventually("it is refused", SOON, || !node.pomona(&["plan", "show"]).0);
+    node.join(&coordinator, &["token", "create", "--name", "again"]);
+    eventually("a removed node joins with a new identity", SOON, || is_connected("again"));
+
+    node.join(&coordinator, &["token", "create", "--name", "again"]);
+    wait_for_reports(&coordinator, "again", 3);
+    assert_eq!(restarts(), 2, "a node with a session goes on");
 }
 
 #[test]

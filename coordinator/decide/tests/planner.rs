@@ -1,6 +1,7 @@
 //! The planner against its promises, on made-up clusters.
 
 mod copies;
+mod laptops;
 mod own_copies;
 mod owners;
 mod stops;

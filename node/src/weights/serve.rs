@@ -159,6 +159,7 @@ impl Responder {
                 return Err(LinkError::Closed("the owner declines copies".to_owned()));
             }
             WeightsRequest::Manifest(model) => {
+                tracing::info!(%model, "another node begins to copy the model");
                 let _slot = self.slots.acquire().await;
                 let read = blocking(move || {
                     let manifest = store.manifest(&model).map_err(io::Error::other)?;

@@ -75,6 +75,8 @@ fn only_long_answers_that_the_rack_may_see_are_copied() {
     let short = Some(NoCopy::Short);
     assert_eq!(changed(1023, |_| {}), short);
     assert_eq!(changed(1023, |turn| turn.resume.push(1)), None);
+    assert_eq!(changed(4095, |turn| turn.hints.is_first_turn = true), short);
+    assert_eq!(changed(4096, |turn| turn.hints.is_first_turn = true), None);
     assert_eq!(changed(4095, |turn| turn.hints.boundaries.clear()), short);
     assert_eq!(changed(4096, |turn| turn.hints.boundaries.clear()), None);
     assert_eq!(changed(5000, |turn| turn.task = Task::WarmUp { max_tokens: 9 }), short);

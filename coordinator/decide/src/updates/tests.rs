@@ -126,6 +126,19 @@ fn the_switch_waits_for_the_rack_and_not_for_a_slow_laptop() {
 }
 
 #[test]
+fn a_laptop_on_battery_holds_up_no_update_and_keeps_its_order() {
+    let (mut world, new) = (World::new(), version(2, &[1]));
+    world.stage(OPERATOR, new.clone(), Some(TestLoad::Passed));
+    world.inventory.remove(&MINI);
+    world.state.nodes.remove(&MINI);
+    assert!(!world.updates().is_ready(&new), "on mains it is awaited");
+
+    world.node(LAPTOP).supply = Some(pomona_common::machine::conditions::Supply::Battery);
+    assert!(world.updates().is_ready(&new));
+    assert_eq!(world.copied_to(), [LAPTOP]);
+}
+
+#[test]
 fn a_laptop_never_becomes_the_only_machine_with_the_racks_model() {
     let (mut world, new) = (World::new(), version(2, &[1]));
     for id in [OPERATOR, LAPTOP] {

@@ -28,7 +28,10 @@ fn an_unused_model_is_dormant_unless_it_is_pinned_and_the_plan_rests() {
         assert_eq!((laptop.engine.has(&model(0)), laptop.is_dormant(&model(0))), (is_pinned, !is_pinned));
         assert!(world.nodes[0].engine.has(&model(0)), "the rack keeps it");
 
-        world.at(31 * MINUTE_MS + 1_000, ASK);
+        world.at(
+            31 * MINUTE_MS + 1_000,
+            Action::Ask(Id::Node(LAPTOP), request(model(0), Class::Interactive, 20)),
+        );
         world.run_until(32 * MINUTE_MS);
         all_finished(&world, 1);
         assert!(world.nodes[LAPTOP].engine.has(&model(0)));

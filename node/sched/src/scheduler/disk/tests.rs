@@ -62,6 +62,17 @@ fn saves_the_prompt_the_system_prompt_and_a_long_answer() {
 }
 
 #[test]
+fn a_first_turn_is_saved_only_if_its_prompt_is_long() {
+    let is_saved = |is_first_turn, len, answer| {
+        let mut new = turn(1, len, answer);
+        new.caching.is_first_turn = is_first_turn;
+        run(&mut scheduler(ATTENTION, 1 << 30), new).is_some()
+    };
+    assert!(!is_saved(true, 4095, 2) && !is_saved(true, 3100, 2000));
+    assert!(is_saved(true, 4096, 2) && is_saved(false, 1800, 2));
+}
+
+#[test]
 fn a_tool_loop_keeps_the_states_at_its_question() {
     let plan = |cost| {
         let mut new = turn(1, 20_000, 2);

@@ -1,0 +1,84 @@
+//! Laptops on battery, with dormant models, or without their disk.
+
+use pomona_common::machine::conditions::Supply;
+
+use super::*;
+
+use MachineRole::{Laptop, Rack};
+
+impl World {
+    fn reported(&mut self, i: usize) -> &mut NodeInventory {
+        self.inventory.get_mut(&node(i)).unwrap()
+    }
+}
+
+fn with_replicas(count: u32) -> ModelPolicy {
+    ModelPolicy { replicas: Replicas::Count(count), ..ModelPolicy::default() }
+}
+
+#[test]
+fn a_laptop_on_battery_is_the_source_of_automatic_copies_only_within_its_lan() {
+    for (supply, far, is_copied) in [
+        (Supply::Battery, None, true),
+        (Supply::Battery, Some(1), false),
+        (Supply::Battery, Some(2), false),
+        (Supply::Mains, Some(2), true),
+    ] {
+        let mut world = World::new(&[4]);
+        world.add(1, Rack, 64, []);
+        world.add(2, Laptop, 64, [0]);
+        world.reported(2).supply = Some(supply);
+        far.into_iter().for_each(|i| world.reported(i).is_far = true);
+        world.policy(0, with_replicas(2));
+
+        world.settle();
+        assert_eq!(world.holders(0).contains(&1), is_copied, "{supply:?}, far: {far:?}");
+    }
+}
+
+#[test]
+fn a_laptop_gets_its_replica_on_mains_and_a_mini_also_on_a_ups() {
+    let mut world = World::new(&[4]);
+    world.add(1, Rack, 64, [0]);
+    world.add(2, Laptop, 64, []);
+    world.add(3, Rack, 64, []);
+    [2, 3].into_iter().for_each(|i| world.reported(i).supply = Some(Supply::Battery));
+    world.policy(0, with_replicas(3));
+    world.settle();
+    assert_eq!(world.holders(0), [1, 3]);
+
+    world.reported(2).supply = Some(Supply::Mains);
+    world.settle();
+    assert_eq!(world.holders(0), [1, 2, 3]);
+}
+
+#[test]
+fn a_dormant_model_keeps_its_place_and_its_claim_to_the_free_memory() {
+    for (is_dormant, holders_of_second) in [(false, vec![1]), (true, Vec::new())] {
+        let mut world = World::new(&[10, 10]);
+        world.add(1, Laptop, 64, [0]);
+        world.settle();
+
+        let laptop = world.stores_also(1, 1);
+        laptop.memory_available = Some(15 << 30);
+        laptop.dormant.extend(is_dormant.then(|| name(0)));
+        world.step();
+        assert_eq!((world.holders(0), world.holders(1)), (vec![1], holders_of_second));
+    }
+}
+
+#[test]
+fn the_only_replica_leaves_a_node_that_has_lost_its_disk() {
+    let mut world = World::new(&[4]);
+    world.add(1, Rack, 64, [0]);
+    world.policy(0, with_replicas(1));
+    world.settle();
+    world.add(2, Rack, 64, [0]);
+    world.settle();
+    assert_eq!(world.holders(0), [1]);
+
+    let first = world.reported(1);
+    (first.lacks_folder, first.stored, first.loaded) = (true, Vec::new(), BTreeSet::new());
+    world.settle();
+    assert_eq!(world.holders(0), [2]);
+}

@@ -1,0 +1,143 @@
+//! A laptop frees the memory of a model that is not used, and clients notice only the wait. Minutes pass as scripted sleep.
+
+use pomona_tests::{Machine, SOON, eventually, get_from, greedy, model_folder, post_to};
+use serde_json::{Value, json};
+
+use crate::sleep::{seen, wait_for_reports};
+
+const MINUTE: u64 = 60;
+const FREED: &str = "freeing the memory of an unused model";
+
+pub(crate) fn pull(machine: &Machine, name: &str, version: usize) {
+    let source = machine.path("source");
+    model_folder::write(&source, version);
+    let (ok, _, errors) = machine.pomona(&["pull", source.to_str().unwrap(), "--name", name]);
+    assert!(ok, "{errors}\n{}", machine.log());
+}
+
+/// A rack Mac with the coordinator and a laptop, which have both loaded these models.
+fn team(models: &[&str]) -> (Machine, Machine) {
+    let [mut mini, mut laptop] = [(); 2].map(|()| Machine::with_clocks());
+    for machine in [&mini, &laptop] {
+        models.iter().for_each(|model| pull(machine, model, 0));
+    }
+    mini.set("POMONA_NODE_NAME", "mini");
+    mini.start_up("echo");
+    laptop.script_sensors(&json!({ "has_battery": true }));
+    laptop.join(&mini, &["token", "create", "--role", "laptop", "--name", "laptop"]);
+    laptop.start_node("echo");
+
+    eventually("both have loaded the models", SOON, || {
+        mini.json(&["ps"]).as_array().unwrap().len() == 2 * models.len()
+    });
+    wait_for_reports(&mini, "laptop", 3);
+    (mini, laptop)
+}
+
+/// The dormant models, as the laptop knows them with or without a coordinator.
+fn dormant(laptop: &Machine) -> Value {
+    let status: Value = serde_json::from_str(&laptop.pomona(&["--json", "status"]).1).unwrap_or_default();
+    let mut nodes = status["nodes"].as_array().into_iter().flatten();
+    nodes.find(|node| node["id"] == laptop.node_id()).map_or(Value::Null, |node| node["dormant"].clone())
+}
+
+/// Lets time pass until so many minutes after the start, and waits until the nodes have looked at their models.
+fn pass_time(mini: &Machine, laptop: &Machine, minutes: u64) {
+    [mini, laptop].into_iter().for_each(|machine| machine.sleep(minutes * MINUTE));
+    wait_for_reports(mini, "laptop", 4);
+}
+
+/// The node that answers at a port.
+fn answering(port: u16) -> Value {
+    let mut body = greedy("Hi", 1);
+    body["model"] = "m".into();
+    let (status, answer) = post_to(port, "/v1/chat/completions", &body);
+    assert_eq!(status, 200, "{answer}");
+    answer["pomona"][0]["node"].clone()
+}
+
+#[test]
+fn an_unused_model_frees_its_memory_and_the_next_request_loads_it() {
+    let (mut mini, laptop) = team(&["m"]);
+    let (listed, plan) = (get_from(laptop.node, "/v1/models"), mini.json(&["status"])["plan"].clone());
+
+    pass_time(&mini, &laptop, 20);
+    assert_eq!(answering(laptop.node), laptop.node_id());
+    pass_time(&mini, &laptop, 40);
+    assert!(!laptop.log().contains(FREED), "it was used 20 minutes ago");
+
+    pass_time(&mini, &laptop, 51);
+    eventually("it is dormant", SOON, || dormant(&laptop) == json!(["m"]));
+    eventually("status says so", SOON, || mini.pomona(&["status"]).1.contains("dormant   m on laptop"));
+    assert_eq!(seen(&mini, "laptop")["report"]["engine"]["models"]["m"]["weight_bytes"], 0);
+    assert_eq!((get_from(laptop.node, "/v1/models"), get_from(laptop.node, "/v1/ready").0), (listed, 200));
+    assert_eq!(answering(laptop.node), laptop.node_id());
+    eventually("it is awake", SOON, || dormant(&laptop).is_null());
+    assert_eq!(mini.json(&["status"])["plan"], plan);
+
+    mini.stop();
+    laptop.sleep(90 * MINUTE);
+    eventually("it is dormant again", SOON, || laptop.log().matches(FREED).count() == 2);
+    assert_eq!(answering(laptop.node), laptop.node_id(), "without a coordinator");
+}
+
+#[test]
+fn under_pressure_a_model_is_freed_sooner_and_its_requests_prefer_the_rack() {
+    let (mini, mut laptop) = team(&["m"]);
+    laptop.script_sensors(&json!({ "has_battery": true, "pressure_percent": 95 }));
+    pass_time(&mini, &laptop, 6);
+    eventually("it is dormant", SOON, || dormant(&laptop) == json!(["m"]));
+    assert_eq!(answering(laptop.node), mini.node_id());
+    assert_eq!(dormant(&laptop), json!(["m"]));
+
+    laptop.script_sensors(&json!({ "has_battery": true }));
+    eventually("with free memory it answers again", SOON, || answering(laptop.node) == laptop.node_id());
+}
+
+#[test]
+fn pins_keeps_and_rack_macs_stay_in_memory() {
+    let (mini, mut laptop) = team(&["always", "m", "pinned", "timed"]);
+    for (model, flag, value) in
+        [("always", "--keep", "always"), ("pinned", "--pin", "laptop"), ("timed", "--keep", "86400")]
+    {
+        mini.json(&["model", "place", model, flag, value]);
+    }
+    post_to(
+        mini.coordinator,
+        "/v1/completions",
+        &json!({ "model": "timed", "prompt": "Hi", "max_tokens": 1 }),
+    );
+    eventually("all are loaded", SOON, || mini.json(&["ps"]).as_array().unwrap().len() == 8);
+    wait_for_reports(&mini, "laptop", 3);
+
+    pass_time(&mini, &laptop, 40);
+    eventually("the plain model is dormant", SOON, || dormant(&laptop) == json!(["m"]));
+    assert_eq!((laptop.log().matches(FREED).count(), mini.log().matches(FREED).count()), (1, 0));
+
+    mini.json(&["model", "place", "m", "--pin", "laptop"]);
+    eventually("a new pin loads it", SOON, || seen(&mini, "laptop")["dormant"].is_null());
+
+    laptop.stop();
+    mini.json(&["model", "place", "m", "--pin", "none"]);
+    laptop.set("POMONA_FREE_AFTER_MINUTES", "0");
+    laptop.start_node("echo");
+    eventually("all are loaded again", SOON, || mini.json(&["ps"]).as_array().unwrap().len() == 8);
+    wait_for_reports(&mini, "laptop", 3);
+    pass_time(&mini, &laptop, 200);
+    assert!(dormant(&laptop).is_null(), "its owner has turned that off");
+}
+
+#[test]
+fn a_dormant_model_is_updated_and_becomes_dormant_again() {
+    let (mini, laptop) = team(&["m"]);
+    pass_time(&mini, &laptop, 31);
+    eventually("it is dormant", SOON, || dormant(&laptop) == json!(["m"]));
+
+    pull(&mini, "m", 1);
+    let digests = |machine: &Machine| machine.json(&["model", "list"])[0]["digests"].clone();
+    eventually("the laptop has the new version", SOON, || digests(&laptop) == digests(&mini));
+    eventually("it is dormant again", SOON, || {
+        laptop.log().matches(FREED).count() >= 2 && dormant(&laptop) == json!(["m"])
+    });
+    assert_eq!(crate::updates::version_at(laptop.node, "m"), Some(1));
+}

@@ -1,0 +1,70 @@
+//! Copies of weights spare laptops.
+
+use pomona_tests::{Machine, SOON, eventually};
+use serde_json::json;
+
+use crate::idle_laptop::pull;
+use crate::sleep::{seen, wait_for_reports};
+use crate::updates::version_at;
+
+fn set_supply(mini: &Machine, laptop: &mut Machine, is_on_battery: bool) {
+    laptop.script_sensors(&json!({ "has_battery": true, "on_battery": is_on_battery }));
+    wait_for_reports(mini, "laptop", 3);
+}
+
+fn stores(machine: &Machine, model: &str) -> bool {
+    machine.path("node/models").join(model).exists()
+}
+
+#[test]
+fn copies_wait_on_battery_and_follow_on_mains() {
+    let (mut mini, mut laptop) = (Machine::empty(), Machine::empty());
+    for model in ["m", "pinned", "wanted"] {
+        pull(&mini, model, 0);
+    }
+    pull(&laptop, "m", 0);
+    mini.start_up("echo");
+    laptop.script_sensors(&json!({ "has_battery": true, "on_battery": true }));
+    laptop.join(&mini, &["token", "create", "--role", "laptop", "--name", "laptop"]);
+    laptop.start_node("echo");
+    eventually("the laptop has loaded its model", SOON, || {
+        seen(&mini, "laptop")["report"]["engine"]["models"]["m"].is_object()
+    });
+
+    pull(&mini, "m", 1);
+    mini.json(&["model", "place", "pinned", "--pin", "laptop"]);
+    laptop.json(&["pull", "wanted"]);
+    wait_for_reports(&mini, "laptop", 3);
+    assert_eq!([version_at(mini.node, "m"), version_at(laptop.node, "m")], [Some(1), Some(0)]);
+    assert!(stores(&laptop, "wanted") && !stores(&laptop, "pinned"));
+    assert_eq!(seen(&mini, "laptop")["report"]["failed"], json!([]));
+
+    laptop.json(&["pull", "m"]);
+    eventually("the owner's pull has brought the update", SOON, || version_at(laptop.node, "m") == Some(1));
+    pull(&mini, "m", 2);
+    wait_for_reports(&mini, "laptop", 3);
+    assert_eq!(version_at(laptop.node, "m"), Some(1), "the next update waits again");
+
+    set_supply(&mini, &mut laptop, false);
+    eventually("both follow on mains", SOON, || {
+        stores(&laptop, "pinned") && version_at(laptop.node, "m") == Some(2)
+    });
+}
+
+#[test]
+fn a_laptop_sends_a_model_once() {
+    let (mut first, mut second, mut laptop) = (Machine::empty(), Machine::empty(), Machine::empty());
+    first.start_up("echo");
+    second.join(&first, &["token", "create", "--role", "rack", "--name", "second"]);
+    second.start_node("echo");
+    pull(&laptop, "own", 0);
+    laptop.join(&first, &["token", "create", "--role", "laptop", "--name", "laptop"]);
+    laptop.start_node("echo");
+    wait_for_reports(&first, "second", 1);
+
+    eventually("the laptop answers", SOON, || version_at(laptop.node, "own") == Some(0));
+    eventually("demand has brought it to both minis", SOON, || {
+        stores(&first, "own") && stores(&second, "own")
+    });
+    assert_eq!(laptop.log().matches("begins to copy the model").count(), 1, "{}", laptop.log());
+}
