@@ -148,8 +148,12 @@ impl Store {
         let has_origin = |name: &&ModelName| hub_origin::read(&self.path(name)).is_some();
         let hub_models = found.keys().filter(has_origin).cloned().collect();
         *self.hub_models.lock() = hub_models;
-        *self.folder_problem.lock() = folder_problem;
+        // Readers must never see the list of an unusable folder without its problem.
+        if folder_problem.is_some() {
+            self.folder_problem.lock().clone_from(&folder_problem);
+        }
         results.publish(found);
+        *self.folder_problem.lock() = folder_problem;
         // Only now: `is_being_promoted` tells other processes by this folder that requests may get the old version.
         for name in &promoted {
             if let Err(error) = next_version::remove_replaced(&self.folder, name) {
@@ -162,6 +166,16 @@ impl Store {
     pub(crate) fn promote(&self, model: &ModelName) {
         self.promotions.requested.lock().insert(model.clone());
         self.promotions.wake.notify_one();
+    }
+
+    /// Scans the folder now, and waits a moment until it lists a model or next version that has just arrived.
+    pub(crate) async fn await_arrival(&self, name: &ModelName) {
+        let is_listed = |versions: &Arc<Versions>| match name.next_version_of() {
+            Some(model) => versions.get(&model).is_some_and(|stored| stored.next.is_some()),
+            None => versions.contains_key(name),
+        };
+        self.promotions.wake.notify_one();
+        let _ = tokio::time::timeout(RESCAN_INTERVAL, self.versions().wait_for(is_listed)).await;
     }
 
     /// The models with a record of the hub's commit.

@@ -71,7 +71,7 @@ impl Sharing {
         tasks.spawn(server.clone().run(stop.clone()));
         let pusher = WeightsPusher::start(id, credentials.clone(), server, tasks, stop.clone());
         tasks.spawn(renew(endpoint, id, credentials.clone(), stop.clone()));
-        let storage = (models, vault);
+        let storage = (store.clone(), models, vault);
         let sources = (neighbours.clone(), Hub::anonymous(std::env::var("HF_ENDPOINT").ok().as_deref()));
         let fetcher = Fetcher::start(id, storage, sources, credentials.clone(), pace, tasks, stop.clone());
         Ok(Self { fetcher, pusher, kv_server, kv_fetches: kv.fetches, neighbours, members, port })

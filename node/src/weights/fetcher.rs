@@ -30,7 +30,7 @@ use crate::cluster::neighbours::Neighbours;
 use crate::pull::Hub;
 use crate::store::record::recorded;
 use crate::store::vault::{State, Vault};
-use crate::store::{exists_as_spelt, fetch_folder, folder_of_name};
+use crate::store::{Store, exists_as_spelt, fetch_folder, folder_of_name};
 
 /// Orders that may wait; coordinators repeat changed ones.
 const ORDER_QUEUE_CAPACITY: usize = 64;
@@ -64,7 +64,7 @@ struct Status {
 impl Fetcher {
     pub(crate) fn start(
         id: NodeId,
-        (models, vault): (PathBuf, Arc<Vault>),
+        (store, models, vault): (Store, PathBuf, Arc<Vault>),
         (neighbours, hub): (Neighbours, Hub),
         credentials: Arc<Credentials>,
         pace: TransferThrottle,
@@ -77,6 +77,7 @@ impl Fetcher {
         let worker = FetchWorker {
             paused: paused.subscribe(),
             id,
+            store,
             models,
             vault,
             neighbours,
@@ -128,6 +129,7 @@ impl Fetcher {
 
 struct FetchWorker {
     id: NodeId,
+    store: Store,
     models: PathBuf,
     vault: Arc<Vault>,
     neighbours: Neighbours,
@@ -202,6 +204,11 @@ impl FetchWorker {
                 }
             }
         };
+
+        // A copy that is neither running nor stored would let the next Mac begin to copy from a laptop.
+        if fetched.is_ok() {
+            self.store.await_arrival(name).await;
+        }
         let last_source = {
             let mut status = self.status.lock();
             status.progress = None;

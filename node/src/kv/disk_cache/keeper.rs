@@ -147,12 +147,13 @@ impl Keeper {
         loop {
             let folder = self.node_folder.join(BLOCKS);
             let allowed: Vec<_> = scopes.borrow_and_update().iter().copied().collect();
+            let had_folder = store.folder_problem().is_none();
             let stored = models.borrow_and_update().clone();
             let cutoff_s = settled_s().saturating_sub(self.bounds.max_age_s());
             let store_folder = store.folder().to_owned();
             let swept = tokio::task::spawn_blocking(move || {
-                // On a disk that is not mounted every model looks removed too.
-                let stored = store_folder.is_dir().then_some(stored.as_slice());
+                // On a disk that is not mounted or not readable every model looks removed too.
+                let stored = (had_folder && store_folder.is_dir()).then_some(stored.as_slice());
                 sweep(&folder, &allowed, stored, cutoff_s)
             });
             let swept = swept.await;
