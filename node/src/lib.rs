@@ -208,7 +208,12 @@ impl Node {
     pub async fn joined_anew(&self, state: &StateFolder) {
         let is_replaced =
             || self.credentials.as_deref().map_or_else(|| state.has_joined(), Credentials::are_replaced);
-        while self.coordinators.any() || !is_replaced() {
+        loop {
+            if self.coordinators.any() {
+                self.credentials.iter().for_each(|credentials| credentials.follow_repeated_join());
+            } else if is_replaced() {
+                return;
+            }
             pomona_clocks::tick(JOIN_POLL_INTERVAL).await;
         }
     }

@@ -193,7 +193,7 @@ fn a_node_returns_however_long_it_was_off_unless_it_was_removed() {
     }
 
     node.kill();
-    coordinator.json(&["node", "remove", "rack", "--force"]);
+    coordinator.json(&["node", "revoke", "rack"]);
     restart_on_day(&mut node, 900);
     eventually("it is refused", SOON, || {
         node.pomona(&["plan", "show"]).2.contains("no longer in the cluster")
@@ -202,7 +202,7 @@ fn a_node_returns_however_long_it_was_off_unless_it_was_removed() {
 
 #[test]
 fn a_join_takes_effect_in_a_running_node() {
-    let coordinator = coordinator();
+    let mut coordinator = coordinator();
     let mut node = Machine::with_clocks();
     node.start_node("echo");
     let is_connected = |name: &str| seen(&coordinator, name)["connected"] == true;
@@ -211,14 +211,17 @@ fn a_join_takes_effect_in_a_running_node() {
     node.join(&coordinator, &["token", "create", "--name", "first"]);
     eventually("a node without a cluster joins", SOON, || is_connected("first"));
 
-    coordinator.json(&["node", "remove", "first", "--force"]);
+    coordinator.json(&["node", "revoke", "first"]);
     eventually("it is refused", SOON, || !node.pomona(&["plan", "show"]).0);
     node.join(&coordinator, &["token", "create", "--name", "again"]);
     eventually("a removed node joins with a new identity", SOON, || is_connected("again"));
 
     node.join(&coordinator, &["token", "create", "--name", "again"]);
     wait_for_reports(&coordinator, "again", 3);
-    assert_eq!(restarts(), 2, "a node with a session goes on");
+    coordinator.stop();
+    coordinator.start_coordinator();
+    eventually("it is back", SOON, || seen(&coordinator, "again")["connected"] == true);
+    assert_eq!(restarts(), 2, "a node with a session goes on, also through a later outage");
 }
 
 #[test]

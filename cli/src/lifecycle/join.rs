@@ -237,7 +237,8 @@ fn announce(
             let (node, words) = (membership.node(), key.words());
             parts = Parts::Node;
             fields = json!({ "node": node, "cluster": cluster, "coordinator": at, "approved": approved, "words": words });
-            let next = next(" Start it with `pomona node`.");
+            let is_running = Machine::of(config).runs(Part::Node);
+            let next = if is_running { "" } else { next(" Start it with `pomona node`.") };
             text = format!("This machine is node {} of cluster {cluster}.{next}", node.short());
             if !approved {
                 text = format!("{text}\nAn operator must approve it first: its key reads {words}.");

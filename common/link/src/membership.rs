@@ -98,9 +98,10 @@ impl Membership {
         }))
     }
 
-    /// Whether `folder` has another certificate than this one, as after a join by another process.
-    pub fn is_replaced_in(&self, folder: &Path) -> bool {
-        fs::read_to_string(folder.join("node.crt")).is_ok_and(|stored| stored != self.certificate_pem)
+    /// The membership in `folder`, if a join by another process has stored a valid certificate there.
+    pub fn replacement_in(&self, folder: &Path) -> Option<Self> {
+        let has_changed = fs::read_to_string(folder.join("node.crt")).ok()? != self.certificate_pem;
+        has_changed.then(|| Self::open(folder).ok()?)?.filter(|stored| stored.identity().is_current())
     }
 
     pub fn cluster(&self) -> ClusterId {

@@ -58,7 +58,17 @@ impl Credentials {
     pub(crate) fn are_replaced(&self) -> bool {
         match self {
             Credentials::Authority { .. } => false,
-            Credentials::Member { folder, membership } => membership.lock().is_replaced_in(folder),
+            Credentials::Member { folder, membership } => membership.lock().replacement_in(folder).is_some(),
+        }
+    }
+
+    /// Takes the key and certificate that a repeated join has stored for the same node.
+    pub(crate) fn follow_repeated_join(&self) {
+        if let Credentials::Member { folder, membership } = self {
+            let mut own = membership.lock();
+            if let Some(stored) = own.replacement_in(folder).filter(|stored| stored.node() == own.node()) {
+                *own = stored;
+            }
         }
     }
 
