@@ -354,6 +354,9 @@ impl<'a> Planning<'a> {
         if site.has_failed(model) {
             return Some("it could not be loaded here".to_owned());
         }
+        if awaits_mains(site, model, policy) {
+            return Some("it runs on battery, and another node has the replica".to_owned());
+        }
         if site.quarantines(&model.name) {
             return Some(Rejected::Quarantined.to_string());
         }
@@ -517,7 +520,13 @@ fn may_stay(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy) -> bool 
         || site.relocates(&model.name, policy);
     // A replica that failed to load is moved to another node, unless the policy already asks for every node.
     let is_useless = site.has_failed(model) && policy.replicas != Replicas::Everywhere;
-    is_welcome && !leaves && !is_useless
+    is_welcome && !leaves && !is_useless && !awaits_mains(site, model, policy)
+}
+
+/// Whether a laptop was unplugged before the weights of its counted replica arrived. Another node can have them sooner.
+fn awaits_mains(site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy) -> bool {
+    let is_counted = policy.replicas != Replicas::Everywhere && !policy.pins.contains(&site.id);
+    is_counted && site.awaits(model) && site.node.spares_battery(site.record.role)
 }
 
 /// Sort key of a node for a model: greater is better. Among equal scores the lower id wins.

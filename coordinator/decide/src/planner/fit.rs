@@ -434,8 +434,15 @@ impl<'a> Site<'a> {
 
     /// Checks all conditions for a new replica on this node, except that it fits in memory.
     pub(crate) fn may_take(&self, model: &ModelRecord, policy: &ModelPolicy) -> Result<(), Rejected> {
-        self.may_hold(model)?;
         let pinned = policy.pins.contains(&self.id);
+        // A laptop answers with its old version while the update waits for mains, but stands for no counted replica.
+        let keeps_old_version = self.is_outdated(model)
+            && self.node.spares_battery(self.record.role)
+            && (pinned || policy.replicas == Replicas::Everywhere);
+        match self.may_hold(model) {
+            Err(Rejected::OtherContents) if keeps_old_version => {}
+            outcome => outcome?,
+        }
         if !policy.copies_to(self.id) && self.stored(model).is_none() {
             // The default policy, `Everywhere`, loads a model only where it is already stored.
             return Err(Rejected::NotCopied);

@@ -140,7 +140,8 @@ impl<'a> Planning<'a> {
 
         // Count the memory of all loaded models as available, then subtract the models that stay.
         let staying = site.need_of_all(&self.records(site.holds.iter().copied())).saturating_sub(freed);
-        let loaded = site.need_of_all(&self.records(site.node.loaded.iter()));
+        let resident = site.node.loaded.iter().filter(|name| site.node.is_resident(name));
+        let loaded = site.need_of_all(&self.records(resident));
         let needed = need.saturating_add(staying).saturating_add(RESERVE_NOW_BYTES);
         site.node.memory_available.is_none_or(|available| needed <= available.saturating_add(loaded))
     }

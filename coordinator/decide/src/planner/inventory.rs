@@ -73,7 +73,7 @@ pub struct NodeInventory {
     pub removed: BTreeSet<ModelName>,
     /// Models that are loaded and can serve requests.
     pub loaded: BTreeSet<ModelName>,
-    /// Those of them that take no memory until their next request.
+    /// Loaded models that take no memory until their next request.
     pub dormant: BTreeSet<ModelName>,
     /// Loaded models with running or waiting requests.
     pub busy: BTreeSet<ModelName>,

@@ -53,6 +53,11 @@ pub fn last_copies(state: &ClusterState, inventory: &Inventory, now_s: u64) -> V
     let absent = state.plan.nodes.keys().filter(|id| !inventory.contains_key(id));
     let departing = absent.filter(|id| is_departing(state, **id, planned(state, **id), now_s));
     copies.extend(only_planned_on(state, inventory, departing.copied()));
+
+    let without_folder = inventory.iter().filter(|(_, node)| node.lacks_folder).map(|(id, _)| *id);
+    for node in without_folder.filter(|id| is_departing(state, *id, std::iter::empty(), now_s)) {
+        copies.extend(perhaps_only_on(state, inventory, node));
+    }
     copies
 }
 
@@ -63,9 +68,12 @@ pub fn last_copies_on(
     node: NodeId,
     now_s: u64,
 ) -> Vec<LastCopy> {
-    if !inventory.contains_key(&node) {
-        return only_planned_on(state, inventory, [node]);
+    match inventory.get(&node) {
+        None => return only_planned_on(state, inventory, [node]),
+        Some(own) if own.lacks_folder => return perhaps_only_on(state, inventory, node).collect(),
+        Some(_) => {}
     }
+
     let mut copies = find(state, inventory, Some(node), now_s);
     copies.retain(|copy| copy.sources.contains(&node));
     copies
@@ -101,6 +109,29 @@ fn only_planned_on(
         }
     }
     copies.into_values().collect()
+}
+
+/// The models that may be on the absent disk of a connected node: no other node is known to have them.
+fn perhaps_only_on<'a>(
+    state: &'a ClusterState,
+    inventory: &'a Inventory,
+    node: NodeId,
+) -> impl Iterator<Item = LastCopy> + 'a {
+    let is_known = |model: &ModelRecord| {
+        let is_stored = inventory.values().flat_map(|other| &other.stored).any(|own| own.name == model.name);
+        is_stored || state.plan.nodes.values().any(|target| target.models.contains_key(&model.name))
+    };
+    let unknown =
+        state.catalogue.values().filter(move |model| !model.digests.is_adopted() && !is_known(model));
+
+    unknown.map(move |model| LastCopy {
+        model: model.name.clone(),
+        bytes: model.disk_bytes(),
+        sources: vec![node],
+        destinations: Vec::new(),
+        blocked: Some("its node lacks the folder of its models".into()),
+        awaits_owner: false,
+    })
 }
 
 fn is_stored_for_team(inventory: &Inventory, model: &ModelRecord) -> bool {

@@ -27,6 +27,7 @@ fn a_laptop_on_battery_is_the_source_of_automatic_copies_only_within_its_lan() {
         let mut world = World::new(&[4]);
         world.add(1, Rack, 64, []);
         world.add(2, Laptop, 64, [0]);
+        world.reported(2).serves = true;
         world.reported(2).supply = Some(supply);
         far.into_iter().for_each(|i| world.reported(i).is_far = true);
         world.policy(0, with_replicas(2));
@@ -42,6 +43,7 @@ fn a_laptop_gets_its_replica_on_mains_and_a_mini_also_on_a_ups() {
     world.add(1, Rack, 64, [0]);
     world.add(2, Laptop, 64, []);
     world.add(3, Rack, 64, []);
+    world.reported(1).serves = true;
     [2, 3].into_iter().for_each(|i| world.reported(i).supply = Some(Supply::Battery));
     world.policy(0, with_replicas(3));
     world.settle();
@@ -81,4 +83,39 @@ fn the_only_replica_leaves_a_node_that_has_lost_its_disk() {
     (first.lacks_folder, first.stored, first.loaded) = (true, Vec::new(), BTreeSet::new());
     world.settle();
     assert_eq!(world.holders(0), [2]);
+}
+
+#[test]
+fn a_counted_replica_moves_on_if_its_laptop_is_unplugged_before_the_weights_arrive() {
+    for (supply, is_moved) in [(Supply::Battery, true), (Supply::Mains, false)] {
+        let mut world = World::new(&[4]);
+        world.add(1, Rack, 64, [0]);
+        world.reported(1).serves = true;
+        world.settle();
+        world.add(2, Laptop, 64, []);
+        world.policy(0, with_replicas(2));
+        world.step();
+        assert_eq!(world.holders(0), [1, 2]);
+
+        world.add(3, Rack, 64, [0]);
+        let laptop = world.reported(2);
+        (laptop.supply, laptop.stored, laptop.loaded) = (Some(supply), Vec::new(), BTreeSet::new());
+        world.step();
+        assert_eq!(world.holders(0).contains(&3), is_moved, "{supply:?}");
+    }
+}
+
+#[test]
+fn a_model_that_only_an_absent_disk_may_have_is_a_last_copy() {
+    let mut world = World::new(&[4, 4]);
+    world.add(1, Rack, 64, [0, 1]);
+    world.add(2, Rack, 64, [1]);
+    world.settle();
+
+    let first = world.reported(1);
+    (first.lacks_folder, first.stored, first.loaded) = (true, Vec::new(), BTreeSet::new());
+    world.settle();
+    let on = |i| pomona_decide::planner::last_copies_on(&world.state, &world.inventory, node(i), world.now_s);
+    assert_eq!(on(1).into_iter().map(|copy| copy.model).collect::<Vec<_>>(), [name(0)]);
+    assert_eq!(on(2).into_iter().map(|copy| copy.model).collect::<Vec<_>>(), [name(1)]);
 }
