@@ -13,7 +13,7 @@ use pomona_node::{Node, NodeError};
 
 use crate::host::machine::Machine;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until a store node is needed, and runs it for as long as it is.
 pub(crate) async fn run(config: &Config, authority: Arc<Authority>) -> anyhow::Result<()> {

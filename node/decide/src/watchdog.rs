@@ -2,7 +2,7 @@
 //! itself is stopped, so that this time does not count.
 //!
 //! Three things are looked at: whether the engine's thread says anything at all (it answers a
-//! request for its report once a tick), whether work that it has goes on (the progress counter), and,
+//! request for its report), whether work that it has goes on (the progress counter), and,
 //! when it has had nothing to do for long, whether it still makes a token (a *canary*; the resource
 //! limit of mlx-lm #1672 wedges a thread that otherwise lives).
 
@@ -20,6 +20,9 @@ const MAX_STALLED_TICKS: u32 = 60;
 const CANARY_EVERY: u32 = 60;
 /// Ticks within which a canary makes its token.
 const CANARY_WITHIN: u32 = 45;
+/// Ticks without work after which a laptop's engine is asked for its report less often, and the ticks between two then.
+const QUIET_AFTER: u32 = 10;
+const QUIET_REPORT_EVERY: u32 = 5;
 /// Factor for these limits on CUDA. MLX compiles each kernel there at its first use on a machine: a quantised product
 /// took 70 s on an H200's host, and a first prompt needs several.
 const CUDA_FACTOR: u32 = 8;
@@ -66,6 +69,8 @@ pub struct Watchdog {
     progress: Option<u64>,
     stuck: u32,
     idle: u32,
+    /// Like `idle`, but also ended by work between two ticks. Such work must not put off a canary: it may have failed.
+    quiet: u32,
     /// Whether a canary was answered since the last work.
     is_checked: bool,
     /// The sequence of a canary that has not answered, and its age.
@@ -81,6 +86,16 @@ impl Watchdog {
     /// The engine said something.
     pub fn heard(&mut self) {
         self.silent = 0;
+    }
+
+    /// The engine has had work since the last tick, which may have ended already.
+    pub fn worked(&mut self) {
+        (self.quiet, self.is_checked) = (0, false);
+    }
+
+    /// Whether a laptop's engine is asked for its report in this tick. An idle one's report hardly changes.
+    pub fn wants_laptops_report(&self) -> bool {
+        self.quiet < QUIET_AFTER || self.quiet.is_multiple_of(QUIET_REPORT_EVERY)
     }
 
     /// The engine's progress counter.
@@ -113,6 +128,7 @@ impl Watchdog {
         // Not taken back when there is nothing to do: an engine that fails at every step ends its work.
         self.stuck += u32::from(seen.works && !seen.loads && self.progress.is_some());
         self.idle = if seen.works || seen.loads { 0 } else { self.idle + 1 };
+        self.quiet = if self.idle == 0 { 0 } else { self.quiet + 1 };
         self.is_checked &= self.idle > 0;
         if let Some((_, age)) = &mut self.canary {
             *age += 1;
@@ -197,6 +213,24 @@ mod tests {
                 assert_eq!(canaries.count(), expected);
             }
         }
+    }
+
+    #[test]
+    fn an_idle_laptops_engine_reports_less_often_until_it_works() {
+        let mut watchdog = Watchdog::default();
+        let reports = |watchdog: &mut Watchdog, seen, ticks| {
+            let is_asked = |_: &u32| {
+                watchdog.heard();
+                watchdog.tick(seen);
+                watchdog.wants_laptops_report()
+            };
+            (0..ticks).filter(is_asked).count()
+        };
+        assert_eq!(reports(&mut watchdog, WORKING, 30), 30);
+        assert_eq!([10, 30].map(|ticks| reports(&mut watchdog, IDLE, ticks)), [10, 6]);
+
+        watchdog.worked();
+        assert_eq!(reports(&mut watchdog, IDLE, 10), 10);
     }
 
     #[test]

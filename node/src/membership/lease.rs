@@ -175,8 +175,9 @@ impl Lease {
 
     /// Waits for a coordinator's order, or for the end by the local clock.
     async fn ended(&self) {
+        // The first tick may be a moment away, so it does not count for the grace.
         let mut over = 0;
-        while over < EXPIRY_GRACE_POLLS {
+        while over <= EXPIRY_GRACE_POLLS {
             tokio::select! {
                 () = self.0.end_requested.notified() => return,
                 () = pomona_clocks::tick(EXPIRY_POLL_INTERVAL) => {}

@@ -362,10 +362,16 @@ impl Actor {
         let agent_pace = self.settings.pace_agents(self.engine.process(), &self.shared.machine, has_agents);
         self.sequences.set_agent_pace(agent_pace);
         if let Some(engine) = self.engine.process() {
-            engine.ask_for_report();
+            let is_laptop = self.idle_policy.is_laptop(&self.shared.machine);
+            // Other programs use an adopted server too.
+            let may_rest =
+                is_laptop && self.sequences.is_empty() && self.engine.program() != EngineProgram::Adopted;
+            if !may_rest || self.health.wants_laptops_report() {
+                engine.ask_for_report();
+            }
+
             self.kills.on_engine_alive();
             self.check_server();
-            let is_laptop = self.idle_policy.is_laptop(&self.shared.machine);
             self.health.on_tick(
                 &mut self.engine,
                 &mut self.sequences,

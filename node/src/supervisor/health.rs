@@ -24,8 +24,14 @@ impl Health {
         match event {
             EngineEvent::Progress(done) => self.watchdog.progress(*done),
             EngineEvent::Ready(build) => self.watchdog.ready(&build.backend),
+            EngineEvent::Sequence { sequence, .. } if !self.is_canary(*sequence) => self.watchdog.worked(),
+            EngineEvent::Loaded { .. } | EngineEvent::Unloaded(_) => self.watchdog.worked(),
             _ => {}
         }
+    }
+
+    pub(super) fn wants_laptops_report(&self) -> bool {
+        self.watchdog.wants_laptops_report()
     }
 
     /// Sends a canary if one is due, or kills the engine if it is wedged.

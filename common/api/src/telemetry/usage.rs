@@ -35,6 +35,8 @@ const BOUNDS: Bounds = Bounds { file_bytes: 8 << 20, files: 32 };
 const MAX_QUEUED_RECORDS: usize = 1024;
 /// Interval at which an idle writer retries saving the counts of lost records.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait of a writer that has saved all: a full queue's loss may be counted after its last record.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Log of usage. Clones share it.
 #[derive(Debug, Clone)]
@@ -122,8 +124,8 @@ impl UsageLog {
             let (lost, losses) = counters;
             loop {
                 // A failure is retried in the next round, and reports read the counts from memory.
-                let _ = losses.save();
-                let record = match records.recv_timeout(SAVE_RETRY_INTERVAL) {
+                let wait = if losses.save().is_ok() { IDLE_INTERVAL } else { SAVE_RETRY_INTERVAL };
+                let record = match records.recv_timeout(wait) {
                     Ok(record) => record,
                     Err(RecvTimeoutError::Timeout) => continue,
                     Err(RecvTimeoutError::Disconnected) => return,
