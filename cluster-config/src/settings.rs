@@ -85,7 +85,7 @@ pub(crate) const SETTINGS: &[Row] = &[
     row("node.pace_agents", &["POMONA_PACE_AGENTS"], |c| Field::Bool(&mut c.laptop.pace_agents),
         "slows unmarked requests down to stay within the power budget"),
     row("node.free_after_minutes", &["POMONA_FREE_AFTER_MINUTES"], |c| Field::U32(&mut c.laptop.free_after_minutes),
-        "a laptop frees the memory of a model that is unused for so long; 0 for never"),
+        "a laptop frees a model that is unused for so long; 0 for never"),
     row("node.standby_copies", &["POMONA_STANDBY_COPIES"], |c| Field::Bool(&mut c.standby_copies),
         "a laptop copies the KV of long turns to a rack machine's disk"),
     row("node.coordinators", &["POMONA_COORDINATORS"], |c| Field::Coordinators(&mut c.coordinators),

@@ -102,11 +102,11 @@ fn pins_keeps_and_rack_macs_stay_in_memory() {
     {
         mini.json(&["model", "place", model, flag, value]);
     }
-    post_to(
-        mini.coordinator,
-        "/v1/completions",
-        &json!({ "model": "timed", "prompt": "Hi", "max_tokens": 1 }),
-    );
+    eventually("the timed model awaits a request", SOON, || {
+        mini.json(&["ps"]).as_array().unwrap().len() == 6
+    });
+    let request = json!({ "model": "timed", "prompt": "Hi", "max_tokens": 1 });
+    assert_eq!(post_to(laptop.node, "/v1/completions", &request).0, 200);
     eventually("all are loaded", SOON, || mini.json(&["ps"]).as_array().unwrap().len() == 8);
     wait_for_reports(&mini, "laptop", 3);
 

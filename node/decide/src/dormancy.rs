@@ -21,9 +21,11 @@ impl ModelClocks {
         self.last_use.insert(model.clone(), now);
     }
 
-    /// Starts a model's clock at its first load. A later load without a request, as for an update, is no use.
+    /// Starts a model's clock at its first load. A later load without a request, as for an update, is no use. A use
+    /// in the future, after the machine's clock was set back, counts as now.
     pub fn note_loaded(&mut self, model: &ModelName, now: Duration) {
-        self.last_use.entry(model.clone()).or_insert(now);
+        let last_use = self.last_use.entry(model.clone()).or_insert(now);
+        *last_use = now.min(*last_use);
     }
 
     pub fn retain(&mut self, target: &BTreeSet<ModelName>) {
@@ -73,6 +75,9 @@ mod tests {
         assert!(is_due(&clocks, 30, false, 141));
         clocks.note_use(&model, MINUTE * 140);
         assert!(!is_due(&clocks, 30, false, 141));
+
+        clocks.note_loaded(&model, MINUTE * 10);
+        assert_eq!([39, 40].map(|minute| is_due(&clocks, 30, false, minute)), [false, true], "set back");
     }
 
     #[test]

@@ -183,7 +183,9 @@ impl Backend for NodeBackend {
 
     /// Background work leaves a node that sheds it, but the keystrokes that need this cache stay.
     async fn fill_cache(&self, request: Request) -> Result<GenerationStream, Failure> {
-        if request.pools.is_any() && self.loaded(request.hints.origin).contains(&request.model) {
+        let is_here = self.loaded(request.hints.origin).contains(&request.model)
+            && !self.supervisor.lacks_room_to_wake(&request.model);
+        if request.pools.is_any() && is_here {
             return self.ingress.generate_here(request).await;
         }
         let for_clouds = Err("the request only fills the cache");

@@ -131,7 +131,7 @@ impl Models {
 
     /// Notes a request that this node has taken. Returns whether it wakes a dormant model.
     pub(super) fn on_accepted(&mut self, request: &Request) -> bool {
-        // These are refused at once unless the model is in memory.
+        // Copies and stages are refused at once unless the model is in memory.
         if matches!(request.task, Task::Copy { .. } | Task::Stage(_)) {
             return false;
         }

@@ -358,7 +358,8 @@ pub fn broken(world: &World) -> Vec<String> {
     }
     for node in world.nodes.iter().filter(|node| !node.gone) {
         let name = node.id.short();
-        let wanted = agreed.plan.nodes.get(&node.id).map(|target| target.models.keys());
+        let planned = agreed.plan.nodes.get(&node.id).map(|target| target.models.keys());
+        let wanted = planned.map(|models| models.filter(|model| !node.is_dormant(model)));
         let loaded = node.engine.models().map(|record| &record.name);
         check(
             wanted.is_some_and(|wanted| loaded.eq(wanted)),

@@ -132,7 +132,7 @@ impl DormantModels {
     }
 }
 
-/// A night with a closed lid counts as time without a request.
+/// The wall clock, as for `--keep SECONDS`: a night with a closed lid counts, and a clock that is set ahead costs one load.
 fn now() -> Duration {
-    pomona_clocks::read().boot
+    Duration::from_millis(pomona_clocks::wall_ms())
 }

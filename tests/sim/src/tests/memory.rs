@@ -54,6 +54,7 @@ fn sustained_memory_pressure_unloads_non_interactive_models_for_an_hour() {
         });
         assert_eq!(of_nodes, [(node_id(LAPTOP), 1)].into(), "seed {seed}");
         world.run_until(4_200_000);
-        assert_eq!(holds(&world), [true, true], "seed {seed}: an hour later");
+        assert_eq!(holds(&world), [false, true], "seed {seed}: an hour later");
+        assert!(world.nodes[LAPTOP].is_dormant(&model(0)), "seed {seed}: its person has not used it since");
     }
 }
