@@ -27,12 +27,15 @@ WINDOW_S = 40
 
 
 def completion_s(laptop: Node) -> float:
-    """Returns the time until the whole completion has arrived."""
+    """Returns the time until the whole completion has arrived, after the pause that follows it."""
     messages = [{"role": "user", "content": letters(COMPLETION_PROMPT_TOKENS)}]
     body = {"model": MODEL, "messages": messages, "max_tokens": COMPLETION_TOKENS, "stream": True, "service_tier": "priority"}
     began = time.monotonic()
     with laptop.open(CHAT, body, laptop.node_port) as response:
-        return max(event_times(response)) - began
+        seconds = max(event_times(response)) - began
+
+    time.sleep(TYPING_PAUSE_S)
+    return seconds
 
 
 class Agent:
@@ -68,7 +71,6 @@ def typing(laptop: Node, agents: list[Agent]) -> Figures:
     completions = []
     while time.monotonic() - began < WINDOW_S:
         completions.append(completion_s(laptop))
-        time.sleep(TYPING_PAUSE_S)
 
     ended = time.monotonic()
     return {
