@@ -73,12 +73,12 @@ fn start_rack(coordinator: &Machine, family: &str, names: &[&'static str]) -> Ve
     nodes
 }
 
-/// An unmarked chat with a system prompt of `tokens`, after so many earlier turns. A token is a letter.
+/// An unmarked chat with a system prompt of `tokens`, after its first turn and so many more. A token is a letter.
 fn turn(subject: &str, tokens: usize, earlier: usize) -> Value {
     let said = |role: &str, text: &str| json!({ "role": role, "content": text });
     let rules: String = (100..999).map(|nth| format!("{subject} {nth} holds. ")).collect();
     let mut messages = vec![said("system", &rules[..tokens]), said("user", "Begin.")];
-    for _ in 0..earlier {
+    for _ in 0..=earlier {
         messages.extend([said("assistant", "Done."), said("user", "Go on.")]);
     }
     json!({
@@ -185,8 +185,11 @@ fn real_engine_copies_only_the_unmarked_turns_of_a_laptop_that_asks() {
     assert!(quiet.has_made(&unasked, &coordinator), "{unasked}");
     let mut marked = turn("Plum", LONG, 0);
     marked["service_tier"] = "priority".into();
+    let mut one_off = turn("Lime", LONG, 0);
+    one_off["messages"].as_array_mut().unwrap().truncate(2);
     let answers = [
         ask(port, &marked),
+        ask(port, &one_off),
         Client { port, key }.ok("POST", CHAT, &turn("Pear", LONG, 0)),
         // Copies keep their order, so the others would be made before this one.
         ask(port, &turn("Rule", LONG, 0)),
