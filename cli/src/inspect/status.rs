@@ -184,7 +184,7 @@ fn loading_lines(status: &Status) -> impl Iterator<Item = String> {
         .flat_map(|node| node.loading.iter().map(|model| format!("loading   {model} on {}", node.name)))
 }
 
-/// One line for each model, since most of a team's laptops are idle at any time.
+/// A line for each model, since most of a team's laptops are idle at any time.
 fn dormant_lines(status: &Status) -> impl Iterator<Item = String> {
     status.models.iter().filter_map(|model| {
         let model = &model.record.name;

@@ -10,14 +10,14 @@ use std::fmt;
 
 use pomona_common::NodeId;
 
-/// One end of a copy.
+/// The sender or the receiver of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyEnd {
     pub id: NodeId,
     pub is_laptop: bool,
-    /// Whether it is a laptop on battery.
+    /// Whether the node is a laptop on battery.
     pub spares_battery: bool,
-    /// Whether it is beyond the coordinator's LAN.
+    /// Whether the node is beyond the coordinator's LAN.
     pub is_far: bool,
 }
 

@@ -28,7 +28,7 @@ pub struct ProposedVersion<'a> {
 /// How far a node that holds a model is with a proposed version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HolderStage {
-    /// It is a laptop on battery, and goes on with its own version. The update does not wait for it.
+    /// A laptop on battery goes on with its own version, and the update does not wait for it.
     AwaitsMains,
     Copying,
     Loading,

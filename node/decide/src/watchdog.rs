@@ -46,7 +46,7 @@ pub struct EngineObservation {
     pub loads: bool,
     /// A model is loaded that a canary can be sent to.
     pub can_sing: bool,
-    /// One canary after the last work is enough. Each reads all weights, which a laptop's battery pays for.
+    /// A single canary after the last work is enough. Each reads all weights, which a laptop's battery pays for.
     pub checks_once: bool,
 }
 

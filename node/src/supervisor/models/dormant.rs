@@ -27,7 +27,7 @@ struct Dormant {
     reported: LoadedModel,
     context: Option<u32>,
     speed: Option<ModelSpeed>,
-    /// Whether it is being loaded again. It stays listed until the engine reports it.
+    /// Whether the model is being loaded again. It stays listed until the engine reports it.
     is_waking: bool,
 }
 
