@@ -13,7 +13,9 @@ use crate::{dial_back, farewell, reply_address, tls};
 
 /// A port that only dials.
 pub(crate) fn client_socket(address: SocketAddr) -> Result<quinn::Endpoint, LinkError> {
-    quinn::Endpoint::client(address).map_err(|source| LinkError::Bind { address, source })
+    let runtime = std::sync::Arc::new(crate::timers::AlignedRuntime);
+    let open = |socket| quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime);
+    std::net::UdpSocket::bind(address).and_then(open).map_err(|source| LinkError::Bind { address, source })
 }
 
 /// Opens a session from a socket, speaking no newer version of a protocol than the one beside the identity.

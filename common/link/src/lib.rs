@@ -54,6 +54,7 @@ mod reply_address;
 mod reset;
 mod send_probe;
 mod session;
+mod timers;
 mod tls;
 mod token;
 mod unauthenticated;

@@ -41,7 +41,7 @@ pub(crate) fn server_socket(
     let endpoint = key.map(ResetKey::into_config).unwrap_or_default();
     UdpSocket::bind(address)
         .and_then(|socket| {
-            quinn::Endpoint::new(endpoint, Some(config), socket, Arc::new(quinn::TokioRuntime))
+            quinn::Endpoint::new(endpoint, Some(config), socket, Arc::new(crate::timers::AlignedRuntime))
         })
         .map_err(|source| LinkError::Bind { address, source })
 }

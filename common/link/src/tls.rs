@@ -21,6 +21,7 @@ use crate::error::LinkError;
 use crate::identity::{Identity, Peer, Role, Standing};
 use crate::public_key::key_print;
 use crate::purpose::Purpose;
+use crate::timers::{DIALLER_KEEP_ALIVE, LISTENER_KEEP_ALIVE};
 use crate::window::Windows;
 
 pub(crate) fn server_config(
@@ -48,7 +49,7 @@ pub(crate) fn server_config(
     let crypto = QuicServerConfig::try_from(tls).map_err(tls_error)?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config
-        .transport_config(transport()?)
+        .transport_config(transport(LISTENER_KEEP_ALIVE)?)
         .max_incoming(limits::QUIC_HANDSHAKES)
         .incoming_buffer_size(64 * 1024)
         .incoming_buffer_size_total(4 * 1024 * 1024)
@@ -194,7 +195,7 @@ fn dialling(mut tls: ClientConfig, protocols: Vec<Vec<u8>>) -> Result<quinn::Cli
     tls.enable_early_data = false;
     let crypto = QuicClientConfig::try_from(tls).map_err(tls_error)?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-    config.transport_config(transport()?);
+    config.transport_config(transport(DIALLER_KEEP_ALIVE)?);
     Ok(config)
 }
 
@@ -288,7 +289,7 @@ const IDLE_TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 
 /// Every limit of quinn, set: its defaults are made for the open internet. Sessions
 /// end themselves sooner, and tell the peer, which QUIC does not.
-fn transport() -> Result<Arc<TransportConfig>, LinkError> {
+fn transport(keep_alive: Duration) -> Result<Arc<TransportConfig>, LinkError> {
     let mut config = TransportConfig::default();
     let idle = IdleTimeout::try_from(Line::Wan.silence() + IDLE_TIMEOUT_MARGIN).map_err(tls_error)?;
     config
@@ -298,7 +299,7 @@ fn transport() -> Result<Arc<TransportConfig>, LinkError> {
         .receive_window(VarInt::from_u32(limits::QUIC_CONNECTION_WINDOW))
         .send_window(u64::from(limits::QUIC_CONNECTION_WINDOW))
         .max_idle_timeout(Some(idle))
-        .keep_alive_interval(Some(limits::QUIC_KEEP_ALIVE))
+        .keep_alive_interval(Some(keep_alive))
         .congestion_controller_factory(Arc::new(Windows::default()))
         .datagram_receive_buffer_size(None)
         .datagram_send_buffer_size(0)
