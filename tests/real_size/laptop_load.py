@@ -12,7 +12,12 @@ from laptop_idle import ROUNDS, Rounds, by_figure
 from node import MODEL, Json, Node, Product
 from recovery import PACE, event_times
 from simulator import Mac
-from team_day import ANSWER_TOKENS, COMPLETION_PROMPT_TOKENS, COMPLETION_TOKENS, TURN_TOKENS
+from team_day import (
+    ANSWER_TOKENS,
+    COMPLETION_PROMPT_TOKENS,
+    COMPLETION_TOKENS,
+    TURN_TOKENS,
+)
 from throughput import Figures
 
 AGENTS, CONTEXT_TOKENS = 4, 13_000
