@@ -3,14 +3,12 @@
 mod brief;
 mod view;
 
-use pomona_admin::attention::Item;
 use pomona_admin::attention::cluster::{
     MEND_DISK, busiest_caller, full_ledger, own_removal, removed_but_running,
 };
-use pomona_admin::attention::machines::of_folder;
-use pomona_admin::attention::machines::{of_gates, of_gpu, of_state};
+use pomona_admin::attention::machines::{of_folder, of_gates, of_gpu, of_state};
 use pomona_admin::attention::replicas::{QUIET_BEHIND_S, nodes_ahead, own_duplicate};
-use pomona_admin::attention::{Topic, clocks};
+use pomona_admin::attention::{Item, Topic, clocks};
 use pomona_admin::node_state::{DECLINES, NodeState};
 use pomona_admin::status::{ModelStatus, NodeStatus, RaftStatus, Status};
 use pomona_cluster_config::Config;
@@ -224,7 +222,7 @@ pub(crate) fn alerts(status: &Status) -> impl Iterator<Item = String> {
 }
 
 fn gate_lines(status: &Status) -> impl Iterator<Item = String> {
-    status.nodes.iter().flat_map(of_gates).map(|item| format!("warning: {}; {}", item.problem, item.remedy))
+    status.nodes.iter().flat_map(of_gates).map(|item| warning(&item))
 }
 
 fn raft(raft: &RaftStatus) -> String {
