@@ -66,11 +66,21 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     pomona_probe::allow_open_files(limits::OPEN_FILES);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKERS_MAX.min(std::thread::available_parallelism().map_or(1, Into::into)))
+        .worker_threads(worker_threads(config, parts))
         .max_blocking_threads(8 + pomona_api::TOKENIZER_THREADS)
         .enable_all()
         .build()?;
     runtime.block_on(run_parts(config, file, parts, progress))
+}
+
+/// A laptop's node gets one thread. It serves few clients, and several threads wake each other at every tick and datagram.
+fn worker_threads(config: &Config, parts: Parts) -> usize {
+    let is_only_node = parts == Parts::Node || is_plain_node(config);
+    if is_only_node && pomona_probe::has_battery(config.probe_script.as_deref()) {
+        return 1;
+    }
+
+    WORKERS_MAX.min(std::thread::available_parallelism().map_or(1, Into::into))
 }
 
 async fn run_parts(

@@ -77,6 +77,10 @@ use vision::Vision;
 
 /// Longest sleep without work, after which expiries are checked again.
 const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
+/// Time without a request after which only work that can wait is left, such as tuning.
+const QUIET_AFTER: Duration = Duration::from_secs(30);
+/// Longest sleep from then on. A node asks for a report more often, so the engine adds no wake-up of its own.
+const MAX_QUIET_SLEEP: Duration = Duration::from_secs(10);
 /// Longest sleep while a load waits for the thread that reads its vocabulary.
 const VOCABULARY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -100,6 +104,8 @@ pub struct Worker {
     has_periodic_canary: bool,
     /// Slices of steps and images, parts of loads and pieces of KV that were done.
     progress: u64,
+    /// The last time at which the engine had a request or a load.
+    busy_at: Duration,
 }
 
 impl Drop for Worker {
@@ -130,6 +136,7 @@ impl Worker {
             reports_failed_steps: false,
             has_periodic_canary: true,
             progress: 0,
+            busy_at: Duration::ZERO,
             backend,
         }
     }
@@ -301,7 +308,7 @@ impl Worker {
         let now = self.clock.now();
         self.sequences.expire(now, &mut self.scheduler, &self.events)?;
         self.admit(now)?;
-        let max_sleep = self.plan_images(now)?.min(MAX_IDLE_SLEEP);
+        let max_sleep = self.plan_images(now)?.min(self.max_sleep(now));
         self.steps.drop_ended_passes(&self.scheduler);
         self.update_retries();
         self.buffers.free_unused();
@@ -352,6 +359,14 @@ impl Worker {
         }
         self.send_progress(now)?;
         Ok(Duration::ZERO)
+    }
+
+    fn max_sleep(&mut self, now: Duration) -> Duration {
+        if !self.loads.are_done() || self.sequences.iter().any(|(_, sequence)| !sequence.is_canary()) {
+            self.busy_at = now;
+        }
+
+        if now < self.busy_at + QUIET_AFTER { MAX_IDLE_SLEEP } else { MAX_QUIET_SLEEP }
     }
 
     /// Admits waiting sequences, and prepares their rows.
