@@ -1,4 +1,4 @@
-"""Runs the cases of `cargo xtask bench cluster`, `recovery`, `network` or `laptop`. Prints each case's figures or its error."""
+"""Runs the cases of `cargo xtask bench cluster`, `sharing`, `recovery`, `network` or `laptop`, and prints their figures or errors."""
 
 import argparse
 import json
@@ -10,6 +10,8 @@ from pathlib import Path
 import laptop_idle
 import laptop_load
 import recovery
+import shared_fleet
+import shared_gpu
 import shared_prefill
 import sites
 import team_day
@@ -20,6 +22,7 @@ from simulator import Libraries
 
 CASES = {
     "cluster": lambda product: throughput.cases(product) | team_day.cases(product),
+    "sharing": lambda product: shared_gpu.cases(product) | shared_fleet.cases(product),
     "recovery": recovery.cases,
     "network": lambda product: uplink.cases(product) | shared_prefill.cases(product),
     "laptop": lambda product: laptop_idle.cases(product) | laptop_load.cases(product),
@@ -38,7 +41,8 @@ def main() -> None:
         sites.restart_in_own_network()
 
     build = arguments.build.resolve()
-    product = Product.prepare(arguments.programs.resolve(), Libraries.build(arguments.mlx_headers, build, "paced_clock"), build)
+    clock = "shared_clock" if arguments.benchmark == "sharing" else "paced_clock"
+    product = Product.prepare(arguments.programs.resolve(), Libraries.build(arguments.mlx_headers, build, clock), build)
 
     results = {}
     for name, case in CASES[arguments.benchmark](product).items():

@@ -107,17 +107,23 @@ def tiny() -> Model:
     return of_shape(SHAPES["Granite 3.3 8B"] | sizes | counts)
 
 
-def write_embedding_gemma(folder: Path) -> None:
-    """Writes two layers of EmbeddingGemma at their real width. A pull copies them, so the rest is left out."""
-    config = {
+def coder() -> Model:
+    """A dense model of 1.5 billion parameters, as for inline completion."""
+    sizes = {"hidden_size": 1536, "intermediate_size": 8960, "head_dim": 128, "vocab_size": 151_936}
+    counts = {"num_hidden_layers": 28, "num_attention_heads": 12, "num_key_value_heads": 2}
+    return of_shape(SHAPES["Granite 3.3 8B"] | sizes | counts)
+
+
+def embedding_gemma_config(layer_types: list[str]) -> Config:
+    return {
         "model_type": "gemma3_text",
         "architectures": ["Gemma3TextModel"],
         "use_bidirectional_attention": True,
         "dtype": "float32",
         "hidden_size": 768,
         "intermediate_size": 1152,
-        "num_hidden_layers": 2,
-        "layer_types": ["sliding_attention", "full_attention"],
+        "num_hidden_layers": len(layer_types),
+        "layer_types": layer_types,
         "sliding_window": 512,
         "num_attention_heads": 3,
         "num_key_value_heads": 1,
@@ -129,6 +135,19 @@ def write_embedding_gemma(folder: Path) -> None:
         "rope_theta": 1e6,
         "rope_local_base_freq": 1e4,
     }
+
+
+def embedder() -> Model:
+    """EmbeddingGemma's shape with all its layers, as a pull stores it."""
+    config = embedding_gemma_config((["sliding_attention"] * 5 + ["full_attention"]) * 4)
+    pooling = {"pooling": "mean", "normalize": False, "activation": None}
+    config["pomona_encoder"] = pooling | {"max_tokens": None, "lowercase": False, "prefix": ""}
+    return Model(config, embedding_gemma(config))
+
+
+def write_embedding_gemma(folder: Path) -> None:
+    """Writes two layers of EmbeddingGemma at their real width. A pull copies them, so the rest is left out."""
+    config = embedding_gemma_config(["sliding_attention", "full_attention"])
     Model(config, embedding_gemma(config)).write(folder)
     modules = [
         {"idx": 0, "name": "0", "path": "", "type": "sentence_transformers.models.Transformer"},

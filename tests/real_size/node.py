@@ -82,6 +82,8 @@ class Node:
         self.state = folder / "state"
         self.device = Device(mac, folder)
         self.port, self.node_port, self.quic_port, _ = ports
+        # Further headers of the client's requests with a body.
+        self.headers: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
         (self.state / "node/models").mkdir(parents=True)
         # The simulated device supplies the memory.
@@ -249,7 +251,7 @@ class Node:
             if body is None:
                 connection.request("GET", path)
             else:
-                connection.request("POST", path, json.dumps(body), {"content-type": "application/json"})
+                connection.request("POST", path, json.dumps(body), {"content-type": "application/json"} | self.headers)
             with connection.getresponse() as response:
                 if response.status != http.client.OK:
                     raise RequestError(response.status, response.read().decode())

@@ -38,7 +38,7 @@ class Libraries:
 
     @staticmethod
     def build(mlx_headers: Path, folder: Path, clock: str = "clock") -> "Libraries":
-        """With the `clock` named `paced_clock`, modelled time passes on the wall's clock too."""
+        """With the `clock` named `paced_clock`, modelled time passes on the wall's clock too. See also `shared_clock`."""
         folder.mkdir(parents=True, exist_ok=True)
         inputs = [*sorted(SOURCES.iterdir()), mlx_headers / "mlx/version.h"]
         digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()[:12]

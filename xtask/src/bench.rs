@@ -22,6 +22,7 @@ mod rack;
 mod results;
 mod rivals;
 mod rounds;
+mod sharing;
 mod single;
 mod source;
 mod speculation;
@@ -47,7 +48,10 @@ use crate::{figures, mlx, up};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     /// Jobs and bursts on up to eight simulated Macs, rented and unequal ones too, against HAProxy with least connections.
+    /// Runs `sharing` too.
     Cluster,
+    /// The part of `cluster` in which agents, editors, lists and jobs share simulated Macs, with whole models.
+    Sharing,
     /// A stream's pause when its Mac dies, a write's wait when the leader dies, and the time until work leaves a hot laptop.
     Recovery,
     /// Copies and a job over an office's uplink, and shared prefills at 1 Gbit/s against one Mac. Needs `unshare`, `ip` and `tc`.
@@ -114,6 +118,11 @@ const LONG_ROUNDS: usize = 3;
 
 /// Runs a benchmark and keeps its results. A failed round fails it, after they are written.
 pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyhow::Result<()> {
+    let of_sharing = if kind == Kind::Cluster { measure(Kind::Sharing, rounds, gpu) } else { Ok(()) };
+    measure(kind, rounds, gpu).and(of_sharing)
+}
+
+fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyhow::Result<()> {
     let rounds = match (rounds, kind) {
         (Some(rounds), _) => rounds.get(),
         (
@@ -131,8 +140,8 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
     let programs = match figures::given_programs() {
         Some(folder) => {
             anyhow::ensure!(
-                matches!(kind, Kind::Cluster | Kind::Recovery | Kind::Network | Kind::Laptop),
-                "{} is only for `bench cluster`, `recovery`, `network` and `laptop`",
+                matches!(kind, Kind::Cluster | Kind::Sharing | Kind::Recovery | Kind::Network | Kind::Laptop),
+                "{} is only for `bench cluster`, `sharing`, `recovery`, `network` and `laptop`",
                 figures::PROGRAMS_VARIABLE
             );
             mlx::ensure()?;
@@ -149,6 +158,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         Kind::Before => return before::compare(&programs, rounds),
         Kind::Page => return figures::write_page(),
         Kind::Cluster => ("cluster", cluster::throughput(&programs)),
+        Kind::Sharing => ("sharing", sharing::sharing(&programs)),
         Kind::Recovery => ("recovery", cluster::recovery(&programs)),
         Kind::Network => ("network", network::network(&programs)),
         Kind::Laptop => ("laptop", laptop::laptop(&programs)),
@@ -176,7 +186,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
         (json!({ "whole run": failed.cell() }), Value::Null)
     });
     let notes: &[&str] = match kind {
-        Kind::Cluster | Kind::Recovery | Kind::Network | Kind::Laptop => &cluster::NOTES,
+        Kind::Cluster | Kind::Sharing | Kind::Recovery | Kind::Network | Kind::Laptop => &cluster::NOTES,
         Kind::Agent => &agent::NOTES,
         Kind::Speculation => &speculation::NOTES,
         _ => &[],
@@ -190,6 +200,7 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
 fn build_for(kind: Kind) -> anyhow::Result<()> {
     match kind {
         Kind::Cluster
+        | Kind::Sharing
         | Kind::Recovery
         | Kind::Network
         | Kind::Laptop
