@@ -119,3 +119,35 @@ fn a_model_that_only_an_absent_disk_may_have_is_a_last_copy() {
     assert_eq!(on(1).into_iter().map(|copy| copy.model).collect::<Vec<_>>(), [name(0)]);
     assert_eq!(on(2).into_iter().map(|copy| copy.model).collect::<Vec<_>>(), [name(1)]);
 }
+
+#[test]
+fn a_switch_counts_no_memory_of_a_dormant_model_as_freed() {
+    for (is_dormant, does_switch) in [(false, true), (true, false)] {
+        let mut world = World::new(&[8, 8]);
+        world.add(1, Laptop, 16, [0]);
+        world.settle();
+
+        let laptop = world.stores_also(1, 1);
+        laptop.memory_available = Some(4 << 30);
+        laptop.dormant.extend(is_dormant.then(|| name(0)));
+        let found = world.switch(&pomona_common::Request::new(name(1)), Some(1));
+        assert_eq!(matches!(found, Some(pomona_decide::planner::Switch::Step(_))), does_switch, "{found:?}");
+    }
+}
+
+#[test]
+fn only_on_battery_a_laptop_loads_the_version_that_an_update_has_replaced() {
+    for (supply, is_loaded) in [(Supply::Battery, true), (Supply::Mains, false)] {
+        let mut world = World::new(&[4]);
+        world.add(1, Laptop, 64, [0]);
+        let laptop = world.reported(1);
+        laptop.stored[0].digests.weights = "older".into();
+        laptop.versions.insert(name(0), Default::default());
+        laptop.supply = Some(supply);
+
+        let replaced = laptop.stored[0].digests.clone();
+        world.state.versions.entry(name(0)).or_default().replaced.push(replaced);
+        world.settle();
+        assert_eq!(world.holders(0) == [1], is_loaded, "{supply:?}");
+    }
+}
