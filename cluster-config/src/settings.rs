@@ -27,7 +27,7 @@ const WINDOW_MS: &str = "time that the first request waits for a batch to form";
 const MAX_SLOTS: &str = "sequences of the class that run at once";
 const RESERVED_SLOTS: &str = "slots that no other class may take";
 const PREFILL_CHUNK: &str = "prompt tokens of the class in one step, times 8 on a GPU";
-const STEP_SHARE: &str = "turns for each step of a more urgent class, in percent";
+const STEP_SHARE: &str = "GPU time beside a more urgent class, in percent of that class's";
 const QUEUE: &str = "requests that may wait for a slot on this machine";
 const WAIT_S: &str = "longest wait for a slot";
 

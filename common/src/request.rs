@@ -178,6 +178,9 @@ pub struct Hints {
     /// The request is a line of a batch job, which runs a refused line again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_job_line: bool,
+    /// The request is a part of a list whose batch class is only a guess, and its key allows background work.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_background_share: bool,
     /// The client's request has begun, and this is a later answer or part of it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_later_answer: bool,
@@ -234,6 +237,14 @@ impl Request {
     /// Whether nothing chose its class, as for most agents' requests.
     pub fn has_default_class(&self) -> bool {
         self.class_reason == ClassReason::Default
+    }
+
+    /// Whether an engine ranks it apart from the requests that named its class: an agent's, or a list.
+    pub fn is_scheduled_as_unmarked(&self) -> bool {
+        match self.class {
+            Class::Batch => self.hints.has_background_share,
+            Class::Interactive | Class::Background => self.has_default_class(),
+        }
     }
 
     /// Whether the request generates text and is marked as interactive. Other requests must never keep it out.

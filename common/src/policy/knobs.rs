@@ -10,10 +10,9 @@ use crate::policy::shedding::{ShedLevel, Shedding};
 pub const GUARANTEED_BATCH_SLOTS: u32 = 10;
 /// Interactive slots by default before 0.7.0, when batch had [`GUARANTEED_BATCH_SLOTS`].
 const FORMER_INTERACTIVE_SLOTS: u32 = 16;
-/// Batch's default share of turns. A turn with ten batch rows takes about three times as long as one without, so at
-/// one turn in ten, people's answers keep about four fifths of their speed.
+/// Batch's default share of the time, with which people's answers keep about nine tenths of their speed.
 pub const BATCH_STEP_SHARE: u32 = 10;
-/// Batch's default share of turns before 0.9.0.
+/// Batch's default share before 0.9.0.
 const FORMER_BATCH_STEP_SHARE: u32 = 100;
 
 /// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its guaranteed slots and of its turns, and at most its
@@ -44,9 +43,8 @@ pub struct ClassKnobs {
     /// Prompt tokens of this class in one step, at most. It bounds how long decoding rows of the
     /// same class wait for their next token.
     pub prefill_chunk: u32,
-    /// While a more urgent class runs too: turns of this class per turn of that one, in percent. A turn is a step, a
-    /// slice of a step, or piggybacking on the other's step. 0 [pauses](Self::is_paused) the class; only shedding sets
-    /// it, no configuration.
+    /// While a more urgent class runs too: the device's time for this class, in percent of the time for that one. 0
+    /// [pauses](Self::is_paused) the class; only shedding sets it, no configuration.
     pub step_share: u32,
 }
 

@@ -400,6 +400,7 @@ impl Worker {
             return self.steps.finish_queued(step, &mut self.models, &mut self.sequences, &self.scheduler);
         }
         self.steps.settle_queued(&mut self.sequences)?;
+        self.scheduler.note_queued_work_ended(self.clock.now());
         self.tuner.leave_steps();
         let drafts = match drafts::add(step, &depths, &mut self.models, &mut self.sequences, &self.backend) {
             Ok(drafts) => drafts,
@@ -422,6 +423,7 @@ impl Worker {
 
     fn resume_step(&mut self, step: &mut Step) -> Result<Outcome, StepError> {
         self.steps.settle_others(Some(step.tier), &mut self.sequences)?;
+        self.scheduler.note_queued_work_ended(self.clock.now());
         tuning::begin_step(step, &self.models, &mut self.tuner);
         self.steps.resume(step, &mut self.models, &mut self.sequences, &mut self.scheduler)
     }

@@ -33,9 +33,13 @@
 //! slice may end after each part. For a lone prompt, a GPU is given the next slice while it computes the current one,
 //! and slices are then half as long ([`Scheduler::overlaps_slices`]).
 //!
+//! **Shares.** While a tier runs, each less urgent one earns a share of that time: all of it for interactive tiers, and
+//! `step_share` for the others. It may save up four slices. The models of a tier get equal time.
+//!
 //! **Editors.** For 30 seconds after an editor request, the steps of unmarked requests run in slices too. Their decodes
 //! still join every step of editor requests on the same model. Editor requests go to the head of the queue, and have
-//! reserved slots.
+//! reserved slots. During their turns, lists and agents' prompts on other models earn only a quarter, and no tier saves
+//! more than two slices.
 //!
 //! **Bursts.** While no editor is active, `n` long prompts together may run for `2n²` slices, but at most 750 ms,
 //! between two decode steps.
@@ -45,16 +49,15 @@
 //!
 //! **Latency bounds.** A short interactive request that finds a free slot and memory waits at most for the current
 //! slice or short interactive step before its prefill starts. A long prompt also waits for any interrupted step of
-//! other long prompts. A slice can end only after a layer or a part of a layer, so the second request on an otherwise
-//! idle GPU may wait for a whole layer. A prompt whose row does not fit in memory waits for running sequences to end; a
-//! long prompt waits for up to an hour.
+//! other long prompts, but an editor's not for an agent's on another model. A slice can end only after a layer or a part
+//! of a layer, so the second request on an otherwise idle GPU may wait for a whole layer. A prompt whose row does not fit
+//! in memory waits for running sequences to end; a long prompt waits for up to an hour.
 //!
 //! Among long prompts, the prompt with the fewest tokens left goes first, but no prompt is overtaken by more tokens
-//! than it has left itself. Steps that produce first tokens overtake others at most four times in a row. The gap
-//! between two tokens of an interactive sequence is at most one chunk of short prompts, two slices of long prompts
-//! (more in a burst), one slice of each less urgent class, and the steps of other models in their turn. Less urgent
-//! classes get the share of turns that their knobs set. Property tests check these bounds. Loading part of a model adds
-//! to the delays; see the engine.
+//! than it has left itself. Turns that lead to first tokens overtake others at most four times in a row. The gap
+//! between two tokens of an interactive sequence is at most one chunk of short prompts, the saved time and one more slice
+//! of each less urgent tier (more in a burst), and the time of other models in their turn. Property tests check these
+//! bounds. Loading part of a model adds to the delays; see the engine.
 //!
 //! **Admission** reserves a row for the prompt and the next 1,024 tokens. A sequence that fills its row is cached, and
 //! continues in a larger row before anything else is admitted. Batch sequences are preempted when a more urgent class
@@ -70,8 +73,8 @@
 //!
 //! **Images.** A prompt is prefilled up to its first image that is not encoded yet. The vision tower takes turns of one
 //! slice ([`Decision::Encode`]) in the class of the sequence that waits for it, alternating with that tier's steps. For
-//! interactive sequences it counts as a long prompt, with 16 slices as one step. Its memory is reserved from the KV
-//! budget ([`Scheduler::set_reserve`]). No step, checkpoint or reused prefix ends within an image's first ids, or
+//! interactive sequences it counts as a long prompt. Its memory is reserved from the KV budget
+//! ([`Scheduler::set_reserve`]). No step, checkpoint or reused prefix ends within an image's first ids, or
 //! within an image with bidirectional attention ([`ImageSpan`]). Such an image is one step, even if that exceeds a
 //! chunk.
 //!
@@ -134,4 +137,4 @@ pub use tier::Tier;
 pub use tuning::{Samples, StallWatch, Tuning, TuningPace, judge, slow_from};
 
 /// Revision of the scheduling rules; reported with every engine.
-pub const REVISION: &str = "sched-6";
+pub const REVISION: &str = "sched-7";

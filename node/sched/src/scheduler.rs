@@ -20,6 +20,7 @@ mod agents;
 mod batch_room;
 mod chunking;
 mod compose;
+mod credit;
 mod disk;
 mod images;
 mod kv;
@@ -29,6 +30,7 @@ mod sharing;
 mod slots;
 mod speculation;
 mod stages;
+mod tier_work;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -437,11 +439,10 @@ impl Scheduler {
     /// Adds the step's prefill tokens to `passed` of each long prompt that was left out of the step. A higher `passed`
     /// raises the prompt's priority, which prevents starvation.
     fn note_passed(&mut self, step: &Step) {
-        if step.tier != Tier::LongPrompts {
+        if !step.tier.has_long_prompts() {
             return;
         }
-        let overtaken =
-            self.sitting_out(step).filter(|(_, sequence)| self.tier(sequence) == Tier::LongPrompts);
+        let overtaken = self.sitting_out(step).filter(|(_, sequence)| self.tier(sequence) == step.tier);
         let passed: Vec<SequenceId> = overtaken.map(|(id, _)| *id).collect();
         for id in passed {
             if let Some(sequence) = self.sequences.get_mut(&id) {
@@ -457,7 +458,19 @@ impl Scheduler {
 
     pub(crate) fn tier(&self, sequence: &Sequence) -> Tier {
         let is_editor_active = self.now < self.editor_active_until;
-        Tier::of(sequence, self.chunk(sequence), is_editor_active)
+        let tier_of = |sequence: &Sequence| Tier::of(sequence, self.chunk(sequence), is_editor_active);
+        let is_agents_prompt = |other: &Sequence| {
+            other.is_unmarked && other.model != sequence.model && tier_of(other) == Tier::LongPrompts
+        };
+
+        match tier_of(sequence) {
+            Tier::LongPrompts
+                if sequence.is_editors() && self.running().any(|(_, other)| is_agents_prompt(other)) =>
+            {
+                Tier::EditorPrompts
+            }
+            tier => tier,
+        }
     }
 
     /// Whether a sequence that is more urgent than this step is running or waiting.

@@ -20,7 +20,8 @@ pub struct NewSequence {
     pub id: SequenceId,
     pub model: ModelName,
     pub class: Class,
-    /// Whether the request specified no priority class and so defaulted to interactive, as most agents' requests do.
+    /// Whether the request specified no priority class and so defaulted to interactive, as most agents' requests do. In
+    /// the batch class, whether it is a list that gets the share of background work.
     pub is_unmarked: bool,
     /// The prompt, followed by any output that was already generated on another node.
     pub tokens: Vec<u32>,

@@ -16,6 +16,8 @@ pub enum Tier {
     /// Decodes and short prompts of agents (requests that name no class) while an editor is active. These steps are
     /// interruptible, so that a keystroke does not wait for an agent's step. A step with long drafts always runs here.
     Unmarked,
+    /// An editor's long prompts while an agent's runs on another model. Within one tier they could not interrupt its step.
+    EditorPrompts,
     /// Interactive prompts that need more than one further step. These steps are interruptible, so that one user's long
     /// prompt does not delay others.
     LongPrompts,
@@ -23,13 +25,23 @@ pub enum Tier {
     /// sequence.
     Stage,
     Background,
+    /// Lists to embed or rank whose batch class is only a guess. They get the share of background work.
+    Lists,
     Batch,
 }
 
 impl Tier {
-    pub(crate) const COUNT: usize = 6;
-    pub(crate) const ALL: [Self; Self::COUNT] =
-        [Self::Interactive, Self::Unmarked, Self::LongPrompts, Self::Stage, Self::Background, Self::Batch];
+    pub(crate) const COUNT: usize = 8;
+    pub(crate) const ALL: [Self; Self::COUNT] = [
+        Self::Interactive,
+        Self::Unmarked,
+        Self::EditorPrompts,
+        Self::LongPrompts,
+        Self::Stage,
+        Self::Background,
+        Self::Lists,
+        Self::Batch,
+    ];
 
     /// The tier of a sequence, given the prefill chunk size `chunk`. A prompt counts as short if at most half a chunk
     /// is left, so that two short prompts fit in one step. `MAX_SHARED_PREFILL_TOKENS` caps the chunk size used here,
@@ -45,6 +57,7 @@ impl Tier {
             (Class::Interactive, _) if sequence.is_unmarked && is_editor_active => Self::Unmarked,
             (Class::Interactive, _) => Self::Interactive,
             (Class::Background, _) => Self::Background,
+            (Class::Batch, _) if sequence.is_unmarked => Self::Lists,
             (Class::Batch, _) => Self::Batch,
         }
     }
@@ -60,10 +73,16 @@ impl Tier {
 
     pub(crate) const fn class(self) -> Class {
         match self {
-            Self::Interactive | Self::Unmarked | Self::LongPrompts => Class::Interactive,
+            Self::Interactive | Self::Unmarked | Self::EditorPrompts | Self::LongPrompts => {
+                Class::Interactive
+            }
             Self::Stage | Self::Background => Class::Background,
-            Self::Batch => Class::Batch,
+            Self::Lists | Self::Batch => Class::Batch,
         }
+    }
+
+    pub(crate) const fn has_long_prompts(self) -> bool {
+        matches!(self, Self::EditorPrompts | Self::LongPrompts)
     }
 
     pub(crate) const fn index(self) -> usize {

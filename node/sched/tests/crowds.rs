@@ -115,7 +115,7 @@ fn beside_an_answer(answer: NewSequence, prompts: u64, prompt_tokens: usize) -> 
 #[test]
 fn waiting_prompts_get_more_slices_the_more_of_them_wait() {
     let slices = |prompts| beside_an_answer(unmarked(EDITOR, 10), prompts, 1024).0;
-    assert_eq!([1, 2, 3, 8].map(slices), [2, 8, 18, 24]);
+    assert_eq!([1, 2, 3, 8].map(slices), [3, 9, 19, 24]);
 }
 
 #[test]

@@ -6,3 +6,4 @@ mod draft_coverage;
 mod images;
 mod kv_cache;
 mod properties;
+mod shares;

@@ -121,8 +121,9 @@ struct World {
     log: Vec<(SequenceId, Class)>,
     /// Sequences of each interrupted step when it stopped.
     interrupted: BTreeMap<Tier, Vec<SequenceId>>,
-    /// Decisions since each decoding interactive sequence last took part in a step.
-    unserved: BTreeMap<SequenceId, u32>,
+    /// The turns of each tier since each decoding interactive sequence last took part in a step. Those of less urgent
+    /// tiers count only since the latest step of the most urgent one.
+    unserved: BTreeMap<SequenceId, BTreeMap<Tier, u32>>,
     decisions: u64,
 }
 
@@ -299,18 +300,23 @@ impl World {
         assert!(prefill <= knobs.class(step.class).prefill_chunk);
     }
 
-    /// A marked interactive row that decodes waits for at most 35 steps or slices: five steps of the other model (its
-    /// turn, and four for first tokens), and before each of them and its own one turn of unmarked requests, one of each
-    /// less urgent class and two of long prompts.
+    /// Turns take 10 ms. A marked interactive row that decodes waits for at most 250 ms of the other model's steps, and
+    /// four more for its first tokens. Between two of these, each less urgent tier runs for at most two slices.
     fn check_waits(&mut self, step: &Step) {
-        for waited in self.unserved.values_mut() {
-            *waited += 1;
-        }
         for row in &step.rows {
             self.unserved.remove(&row.id);
         }
-        for (id, waited) in &self.unserved {
-            assert!(*waited <= 35, "interactive {id} has waited for {waited} steps");
+
+        let is_top = step.tier == Tier::Interactive;
+        for (id, turns) in &mut self.unserved {
+            turns.retain(|tier, _| !is_top || *tier == Tier::Interactive);
+            let waited = turns.entry(step.tier).or_default();
+            *waited += 1;
+            assert!(
+                *waited <= if is_top { 30 } else { 6 },
+                "{id} has waited for {waited} turns of {:?}",
+                step.tier
+            );
         }
     }
 
@@ -328,7 +334,7 @@ impl World {
                 // The sequence waits for a larger row.
                 self.unserved.remove(&row.id);
             } else if *class == Class::Interactive && !is_unmarked(row.id) {
-                self.unserved.insert(row.id, 0);
+                self.unserved.insert(row.id, BTreeMap::new());
             }
             // The KV budget may leave less room than was asked for.
             if *left == 0 || self.scheduler.left(row.id) == 0 {
@@ -431,8 +437,8 @@ proptest! {
                 other => return Err(TestCaseError::fail(format!("{other:?}"))),
             }
         }
-        prop_assert!(slices <= 2 * answer, "{slices} slices between {answer} tokens");
-        prop_assert!(slices + 10 >= 2 * answer, "the long one stands still: {slices} slices beside {answer} tokens");
+        prop_assert!(slices <= answer, "{slices} slices between {answer} tokens");
+        prop_assert!(slices + 5 >= answer, "the long one stands still: {slices} slices beside {answer} tokens");
     }
 
     /// A shorter prompt that arrives later overtakes one with much left.

@@ -213,9 +213,10 @@ impl Settings {
         })
     }
 
-    /// Clears the hints of a request that the configuration switches off.
+    /// Clears the hints of a request that the configuration or shedding switches off.
     pub(super) fn restrict(&self, request: &mut Request) {
         self.features.restrict(request);
+        request.hints.has_background_share &= self.shed_level() == ShedLevel::Normal;
     }
 
     /// Whether these settings may stall work of a class in a healthy engine.

@@ -15,7 +15,7 @@ use pomona_common::policy::key::KeyRecord;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::request_outcome::RequestOutcome;
 use pomona_common::{
-    Accounting, EncoderSpec, Failure, FinishReason, GenerationEvent, KeyId, ModelDigests, ModelRecord,
+    Accounting, Class, EncoderSpec, Failure, FinishReason, GenerationEvent, KeyId, ModelDigests, ModelRecord,
     ModelTask, NodeId, Request, Vectors, limits,
 };
 use pomona_keys::KeySecret;
@@ -199,6 +199,33 @@ async fn a_batch_line_is_embedded_and_returns_its_record() {
     };
     assert_eq!(lengths(&serde_json::from_slice(&result.body).unwrap()), [3]);
     assert!(result.record.unwrap().contains(r#""class":"batch""#));
+}
+
+#[tokio::test]
+async fn only_a_list_whose_class_is_guessed_and_whose_key_allows_it_gets_the_share_of_background_work() {
+    let body = json!({ "model": "embedding", "input": texts(9, 20) });
+    let has_share = |backend: &Encoders| backend.requests.lock().unwrap()[0].hints.has_background_share;
+
+    for (path, classes, expected) in [
+        ("/v1/embeddings", &[][..], true),
+        ("/v1/embeddings", &[Class::Interactive, Class::Batch], false),
+        ("/batch/v1/embeddings", &[], false),
+    ] {
+        let (backend, secret) = (Encoders::new(), KeySecret::new(KeyId::from_bits(5), 7));
+        let mut record = KeyRecord::new("indexer", secret.hash(), 0);
+        record.terms.classes = classes.iter().copied().collect();
+        backend.access().learn(|ring| {
+            ring.keys.insert(secret.id(), record);
+        });
+
+        assert_eq!(backend.send(path, &secret.to_string(), &body).await.0, 200);
+        assert_eq!(has_share(&backend), expected, "{path}, {classes:?}");
+    }
+
+    let backend = Encoders::new();
+    crate::run_line(&backend, None, pomona_common::BatchEndpoint::Embeddings, body.to_string().into_bytes())
+        .await;
+    assert!(!has_share(&backend), "a job's line");
 }
 
 #[tokio::test]

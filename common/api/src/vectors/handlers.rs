@@ -356,6 +356,8 @@ async fn tokenize<B: Backend>(
 
 fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &Admitted) -> PartTemplate {
     let is_guessed = admitted.class == (Class::Batch, ClassReason::Default);
+    let may_be_background = is_guessed && caller.may_be(Class::Background).is_ok();
+
     let request = Request {
         id,
         digests: admitted.model.digests.clone(),
@@ -366,9 +368,10 @@ fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &
         hints: Hints {
             origin: origin_of(backend, caller),
             is_job_line: caller.is_line(),
+            has_background_share: may_be_background && !caller.is_line(),
             ..Hints::default()
         },
         ..Request::new(admitted.model.name.clone())
     };
-    PartTemplate { request, may_be_background: is_guessed && caller.may_be(Class::Background).is_ok() }
+    PartTemplate { request, may_be_background }
 }

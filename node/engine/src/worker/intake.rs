@@ -116,7 +116,7 @@ fn new_sequence(id: SequenceId, request: &Request, makes_vectors: bool) -> Resul
         id,
         model: request.model.clone(),
         class: request.class,
-        is_unmarked: request.has_default_class(),
+        is_unmarked: request.is_scheduled_as_unmarked(),
         tokens,
         max_new,
         begun: !request.resume.is_empty(),

@@ -15,7 +15,7 @@ const QUEUE_MARGIN: Duration = Duration::from_secs(60);
 
 impl Scheduler {
     /// Limits the steps of agent requests to this percentage of the time. Background and batch work does not fill the
-    /// pauses: it still gets only its configured share of steps.
+    /// pauses: it still gets only its configured share of their time.
     pub fn set_agent_pace(&mut self, percent: u32) {
         self.agent_pace.set(percent.max(1));
     }

@@ -186,7 +186,7 @@ impl Scheduler {
         chunks.within_time(chunk_class(sequence), context, slices * self.slice())
     }
 
-    fn slice(&self) -> Duration {
+    pub(super) fn slice(&self) -> Duration {
         Duration::from_millis(self.knobs.slice_ms.into())
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn compose(scheduler: &mut Scheduler, now: Duration) -> Decision {
     let Some(turn) = turns::next(scheduler, now) else {
         return wait(scheduler, now);
     };
-    if turn.tier() == Tier::Batch {
+    if turn.tier().class() == Class::Batch {
         scheduler.pace.begin(now);
     } else if turn.tier().class() == Class::Interactive && scheduler.paces_agents() {
         scheduler.agent_pace.begin_owed(now);
@@ -131,7 +131,7 @@ fn prompts(
             prefilling.push((id, sequence, done));
         }
     }
-    if step.tier == Tier::LongPrompts {
+    if step.tier.has_long_prompts() {
         // Shortest remaining prompt first. To prevent starvation, subtract the tokens that other prompts have prefilled
         // while this one waited (`passed`).
         prefilling
@@ -145,9 +145,12 @@ fn prompts(
     for (id, sequence, done) in prefilling {
         let chunk = match step.tier {
             Tier::Interactive | Tier::Unmarked => scheduler.chunk(sequence),
-            Tier::LongPrompts | Tier::Stage | Tier::Background | Tier::Batch => {
-                scheduler.chunk_in_pieces(sequence)
-            }
+            Tier::EditorPrompts
+            | Tier::LongPrompts
+            | Tier::Stage
+            | Tier::Background
+            | Tier::Lists
+            | Tier::Batch => scheduler.chunk_in_pieces(sequence),
         };
         let chunk = scheduler.prefill_cost(&step.model).beside_answers(chunk, answers);
         prompts.push(Prompt { id, left: sequence.readable(done).min(sequence.ready_tokens(done)), chunk });

@@ -152,7 +152,7 @@ impl Scheduler {
     }
 
     /// The queued and running sequences that limit a step's drafts. Batch sequences outside a more urgent step do not,
-    /// since they get few turns anyway.
+    /// since their share of the time does not depend on that step's length.
     fn competing(&self, step: &Step) -> impl Iterator<Item = &Sequence> {
         let competing = self.sequences.iter().filter(|(id, sequence)| {
             sequence.class != Class::Batch || step.class == Class::Batch || step.has_row_of(**id)

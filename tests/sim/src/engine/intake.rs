@@ -39,7 +39,7 @@ impl Engine {
             id,
             model: request.model.clone(),
             class: request.class,
-            is_unmarked: request.has_default_class(),
+            is_unmarked: request.is_scheduled_as_unmarked(),
             tokens: request.prompt.iter().copied().chain(answer).collect(),
             max_new: request.max_tokens.saturating_sub(emitted),
             begun: !request.resume.is_empty(),

@@ -110,7 +110,7 @@ impl World {
         let Some(moves) = ended else {
             return;
         };
-        let end = match event {
+        let end = match &event {
             GenerationEvent::Finished { accounting, .. } => {
                 client.cached = accounting.cached_tokens;
                 client.made_by = accounting.node;
@@ -123,11 +123,14 @@ impl World {
         };
         client.end = Some(end);
         self.ended.push(number);
-        let (got, wanted) = (client.got, client.tokens);
+        let (got, wanted, class) = (client.got, client.tokens, client.class);
         if end == End::Finished && got != wanted {
             self.broken.push(format!("{now}: answer {number} finished with {got} of {wanted} tokens"));
         }
         self.log_event(format_args!("answer {number}: {end:?} after {moves} moves"));
+        if let GenerationEvent::Failed(failure) = event {
+            self.log_event(format_args!("answer {number}, {class}: {failure}"));
+        }
     }
 
     /// Disconnects the client of this answer.

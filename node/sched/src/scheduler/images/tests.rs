@@ -193,7 +193,8 @@ fn a_background_answer_goes_on_beside_an_interactive_image() {
     admit(&mut scheduler, prompt(2, Class::Interactive, 60, &[causal(0, 50)]));
     scheduler.set_encoding(Some(2));
     for _ in 0..3 {
-        for _ in 0..64 {
+        // Four slices earn the turn, and four more go ahead of it for the first token.
+        for _ in 0..8 {
             assert_eq!(scheduler.compose(NOW), Decision::Encode(2));
         }
         assert_eq!(next_step(&mut scheduler).unwrap().rows[0].id, 1);
