@@ -222,6 +222,7 @@ impl Dispatcher {
                     report_age: connected.report_age(),
                     in_flight: connected.in_flight(),
                     just_ended: connected.just_ended(),
+                    has_had_people: reported.has_had_people(),
                     context: reported.admitted_context(model),
                     speed: reported.model_speeds.get(model).copied(),
                     protocol: connected.protocol(),

@@ -35,6 +35,8 @@ pub struct Candidate {
     pub in_flight: u32,
     /// Sequences of all models that would share its device with the request. Batch yields to other classes.
     pub rivals: u32,
+    /// The factor by which people's answers slow batch work there.
+    pub slowdown: u32,
     /// Draining nodes get new work only where no other node can take it.
     pub draining: bool,
     /// Likewise for nodes that shed work of this class.
@@ -109,6 +111,20 @@ impl Candidate {
         self.in_flight.max(self.queued)
     }
 
+    /// The load of a node without people on which a batch request would be as slow.
+    pub(crate) fn weighted_load(&self) -> u32 {
+        self.load().saturating_add(1).saturating_mul(self.slowdown).saturating_sub(1)
+    }
+
+    pub(crate) fn has_people(&self) -> bool {
+        self.slowdown > 1
+    }
+
+    /// Whether batch work takes the free slots of nodes without people first. Even beside many lines, it is quicker there.
+    pub(crate) fn is_last_for_batch(&self) -> bool {
+        self.has_people() && !self.full && !self.is_worth_waiting(Class::Batch)
+    }
+
     /// Reasons to ask it last.
     pub(crate) fn unfit(&self) -> [bool; 4] {
         [self.draining, self.is_shedding, self.report_age.is_late(), self.context.is_poor()]
@@ -132,9 +148,21 @@ impl Candidate {
         }
         let slack = if self.is_worth_waiting(class) { self.slots.max(WARM_SLACK) } else { WARM_SLACK };
         let is_alike = |other: &&Self| {
-            other.unfit() == self.unfit() && other.rank == self.rank && other.context.refusal().is_none()
+            let is_same_kind = other.rank == self.rank && other.follows_rack == self.follows_rack;
+            let is_passed_over =
+                class == Class::Batch && other.is_last_for_batch() && !self.is_last_for_batch();
+            other.unfit() == self.unfit()
+                && is_same_kind
+                && !is_passed_over
+                && other.context.refusal().is_none()
         };
-        let is_near = |other: &Self| self.load() <= other.load().saturating_add(slack);
+        let is_near = |other: &Self| match class {
+            Class::Batch => {
+                let slack = slack.saturating_mul(self.slowdown.min(other.slowdown));
+                self.weighted_load() <= other.weighted_load().saturating_add(slack)
+            }
+            Class::Interactive | Class::Background => self.load() <= other.load().saturating_add(slack),
+        };
         let is_near_all = candidates.iter().filter(is_alike).all(is_near);
         if is_near_all { self.warm.tokens } else { 0 }
     }
@@ -153,6 +181,7 @@ impl Candidate {
             queued: 0,
             in_flight: 0,
             rivals: 0,
+            slowdown: 1,
             draining: false,
             is_shedding: false,
             rank: 0,

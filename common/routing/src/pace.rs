@@ -58,7 +58,8 @@ pub(crate) fn by_finishing_time<'a>(
         (
             is_behind(candidate, warm, time).then_some(time),
             Reverse(warm),
-            candidate.load(),
+            // A Mac with people has fewer of a job's lines, which must not draw further people to it.
+            candidate.load().saturating_mul(candidate.slowdown),
             candidate.context,
             !field.tries_out(candidate),
             rendezvous.key(candidate.node),

@@ -1,4 +1,5 @@
-//! Decides whether a line of a batch job moves from a slow Mac to a faster one that has a free slot.
+//! Decides whether a line of a batch job moves from a slow Mac to a faster one that has a free slot. A Mac that answers
+//! people is slower for lines.
 //!
 //! A job keeps every Mac's queue filled, so slots come free only once its last line is sent.
 
@@ -18,7 +19,7 @@ const PREFILLS_PER_DECODE: f64 = 11.0;
 
 /// The node on which a line that is now on `current` would end soonest, if that is clearly faster and starts it at once.
 pub fn faster_node(candidates: &[Candidate], current: NodeId, line: &Request) -> Option<NodeId> {
-    let source = candidates.iter().find(|c| c.node == current && !c.is_personal)?;
+    let source = candidates.iter().find(|c| c.node == current && (!c.is_personal || c.has_people()))?;
     let has_begun = !line.resume.is_empty();
     // Queued lines leave first, since they lose no work.
     if has_begun && source.load() > source.slots {
@@ -27,7 +28,7 @@ pub fn faster_node(candidates: &[Candidate], current: NodeId, line: &Request) ->
 
     let work = Work::of(line);
     let saving = |target: &Candidate| {
-        let times = PairedTimes::of(source.speed?, target.speed?).filter(PairedTimes::differ)?;
+        let times = PairedTimes::of_nodes(source, target).filter(PairedTimes::differ)?;
         let (rows_here, rows_there) = (source.load().max(1), target.load().saturating_add(1));
 
         let unread = if has_begun { 0 } else { work.prompt };
@@ -57,6 +58,20 @@ struct PairedTimes {
 }
 
 impl PairedTimes {
+    fn of_nodes(source: &Candidate, target: &Candidate) -> Option<Self> {
+        let measured = Self::of(source.speed?, target.speed?);
+        // People on both Macs are no reason for a move, but they are the only one for leaving a laptop.
+        if source.has_people() == target.has_people() {
+            return measured.filter(|_| !source.is_personal);
+        }
+
+        let times = measured.unwrap_or(Self { source: TokenTimes::ASSUMED, target: TokenTimes::ASSUMED });
+        Some(Self {
+            source: times.source.slowed(source.slowdown),
+            target: times.target.slowed(target.slowdown),
+        })
+    }
+
     fn of(source: ModelSpeed, target: ModelSpeed) -> Option<Self> {
         // An engine that reports no time at all gives no ratio.
         let have_both = |times: [Option<u64>; 2]| times.iter().all(|ns| ns.is_some_and(|ns| ns > 0));
@@ -87,6 +102,14 @@ struct TokenTimes {
 }
 
 impl TokenTimes {
+    /// For two Macs without measurements, which count as equal.
+    const ASSUMED: Self = Self { prefill_ns: 1.0, decode_ns: PREFILLS_PER_DECODE };
+
+    fn slowed(self, factor: u32) -> Self {
+        let factor = f64::from(factor);
+        Self { prefill_ns: factor * self.prefill_ns, decode_ns: factor * self.decode_ns }
+    }
+
     fn prefill(&self, tokens: u32, prompts: u32) -> f64 {
         f64::from(tokens) * f64::from(prompts) * self.prefill_ns
     }

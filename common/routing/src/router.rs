@@ -33,9 +33,9 @@ pub struct Route {
 ///
 /// Rack and rented Macs are one kind for bulk work, and for other work once they are full.
 ///
-/// Batch ignores times, and ends with the fallback list and the id. For it, a full node counts as free if a slot comes
-/// free soon and it has much more of the conversation than the nodes with free slots (if there are none: than those of
-/// the first kind). If a node refuses, the next one is asked.
+/// Batch ignores times, prefers nodes without people, and ends with the fallback list and the id. For it,
+/// a full node counts as free if a slot comes free soon and it has much more of the conversation than the nodes with free
+/// slots (if there are none: than those of the first kind). If a node refuses, the next one is asked.
 pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
     let class = request.class;
     let candidates = &with_shared_ranks(candidates, request);
@@ -85,7 +85,7 @@ pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
 }
 
 fn by_prefix_and_load(mut group: Vec<Entrant<'_>>) -> Vec<(&Candidate, &'static str)> {
-    group.sort_by_key(|(c, warm)| (Reverse(*warm), c.load(), c.context));
+    group.sort_by_key(|(c, warm)| (c.is_last_for_batch(), Reverse(*warm), c.weighted_load(), c.context));
     let reason = |warm: u32| match warm {
         0 => "least loaded replica",
         1.. => "it has the prefix cached",

@@ -18,14 +18,18 @@ impl Dispatcher {
         self.decide(line, |cluster| cluster.faster_node(line, current, &hits))
     }
 
-    /// Whether another node runs a model clearly faster.
+    /// Whether another node runs a model clearly faster, or is without the people that this one answers.
     pub(super) fn is_outpaced(&self, node: NodeId, model: &ModelName) -> bool {
-        let speed = |connected: &Connected| connected.snapshot().model_speeds.get(model).copied();
+        let pace = |connected: &Connected| {
+            let reported = connected.snapshot();
+            reported.model_speeds.get(model).map(|speed| (*speed, reported.has_had_people()))
+        };
         let nodes = self.sessions.all();
-        let Some(own) = nodes.get(&node).and_then(|connected| speed(connected)) else {
+        let Some((own_speed, has_people)) = nodes.get(&node).and_then(|connected| pace(connected)) else {
             return false;
         };
 
-        nodes.values().filter_map(|other| speed(other)).any(|other| is_clearly_faster(other, own))
+        let mut others = nodes.values().filter_map(|other| pace(other));
+        others.any(|(speed, is_busy)| (has_people && !is_busy) || is_clearly_faster(speed, own_speed))
     }
 }

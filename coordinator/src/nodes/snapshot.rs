@@ -16,6 +16,7 @@ use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::node_facts::{MAX_BUSIEST_CALLERS, NodeFacts};
 use pomona_common::{Audience, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits};
+use pomona_decide::dispatch::{PEOPLE_MEMORY, shows_people};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
 
@@ -28,6 +29,7 @@ pub(crate) struct Snapshot {
     pub(crate) removed: BTreeSet<ModelName>,
     pub(crate) report: Option<Arc<NodeReport>>,
     reported_at: Option<Instant>,
+    people_seen_at: Option<Instant>,
     /// Start of the present pause of its batch work.
     stands_since: Option<Instant>,
     pub(crate) gate_counters: Option<Arc<GateCounters>>,
@@ -156,6 +158,7 @@ impl Snapshot {
         let now = Instant::now();
         let stands = report.engine.as_ref().is_some_and(|engine| engine.standing() > 0);
         self.stands_since = stands.then(|| self.stands_since.unwrap_or(now));
+        self.people_seen_at = shows_people(&report).then_some(now).or(self.people_seen_at);
         self.progress.clear();
         self.reported_at = Some(now);
 
@@ -165,6 +168,11 @@ impl Snapshot {
             .is_none_or(|before| before.blocked != report.blocked || !loaded(before).eq(loaded(&report)));
         self.report = Some(Arc::new(report));
         has_news
+    }
+
+    /// Whether the node answers people, or did a moment ago.
+    pub(crate) fn has_had_people(&self) -> bool {
+        self.people_seen_at.is_some_and(|at| at.elapsed() < PEOPLE_MEMORY)
     }
 
     /// Returns whether a usable context has changed.

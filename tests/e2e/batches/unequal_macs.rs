@@ -1,11 +1,11 @@
-//! A job on a slow rack Mac and a fast rented one.
+//! A job on Macs that differ in their speed, or in the people whom they answer.
 
 use pomona_tests::batches::{CHAT, Client, assert_billed_once, create_key, input, text_of};
-use pomona_tests::{MODEL, Machine, SOON, eventually, greedy};
+use pomona_tests::{MODEL, Machine, SOON, agent, eventually, greedy};
 use serde_json::Value;
 
 use crate::coordinators::founder;
-use crate::sleep::seen;
+use crate::sleep::{seen, wait_for_reports};
 
 const LINES: usize = 8;
 /// The slow Mac would need a quarter of an hour for a line.
@@ -52,4 +52,24 @@ fn running_lines_leave_a_slow_mac_and_each_has_one_result_and_one_charge() {
         let direct = Client { port: fast.node, key: "none" }.ok("POST", CHAT, &line(index));
         assert_eq!(text_of(answer), text_of(&direct), "line {index}");
     }
+}
+
+#[test]
+fn lines_leave_a_mac_for_an_equal_one_only_when_it_answers_a_person() {
+    let coordinator = founder();
+    let first = node(&coordinator, "first", &["--role", "rack"], SLOW_ENGINE);
+    let client = Client { port: coordinator.coordinator, key: "none" };
+    client.wait_ready();
+    let lines_on = |name| seen(&coordinator, name)["report"]["engine"]["classes"]["batch"]["running"].clone();
+
+    client.submit(&input((0..LINES).map(line)));
+    eventually("all lines run on the first Mac", SOON, || lines_on("first") == LINES);
+    let _second = node(&coordinator, "second", &["--role", "rack"], SLOW_ENGINE);
+    wait_for_reports(&coordinator, "second", 3);
+    assert_eq!(lines_on("first"), LINES);
+
+    let mut chat = line(LINES);
+    chat["stream"] = true.into();
+    let _answer = agent().post(format!("http://127.0.0.1:{}{CHAT}", first.node)).send_json(chat).unwrap();
+    eventually("all lines have moved", SOON, || lines_on("second") == LINES);
 }

@@ -23,7 +23,7 @@ use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{Audience, ModelRecord, NodeId, Request, Shedding, limits};
-use pomona_decide::dispatch::{InFlightRequests, RequestKind};
+use pomona_decide::dispatch::{InFlightRequests, RequestKind, shows_people};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
     ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSessionView, NodeSignals,
@@ -54,6 +54,8 @@ pub struct Connected {
     audience: Audience,
     facts: NodeFacts,
     report: Option<(u64, Arc<NodeReport>)>,
+    /// The coordinator's time awake at the latest report that showed people.
+    people_seen_at: Option<u64>,
     /// The coordinator's open requests there when the report arrived.
     open_at_report: Vec<RequestKind>,
     gate_counters: Option<Arc<GateCounters>>,
@@ -434,6 +436,7 @@ impl Coordinator {
             audience: Audience::Team,
             facts: NodeFacts::default(),
             report: None,
+            people_seen_at: None,
             open_at_report: Vec::new(),
             gate_counters: None,
             speeds: None,
@@ -514,6 +517,8 @@ impl Coordinator {
                 self.telemetry.ingest(awake / 1000, node, &mut report);
                 let own = open.into_iter().filter(|(target, _)| *target == node);
                 connected.open_at_report = own.map(|(_, kind)| kind).collect();
+                connected.people_seen_at =
+                    shows_people(&report).then_some(awake).or(connected.people_seen_at);
                 connected.report = Some((awake, Arc::from(report)));
             }
             NodeMessage::GateCounters(gate_counters) => {

@@ -111,3 +111,42 @@ fn a_mac_of_half_the_speed_keeps_a_part_of_its_lines() {
 
     assert!((10..=20).contains(&scene.slow.in_flight), "{}", scene.slow.in_flight);
 }
+
+/// Makes the two Macs equal, and has people work on the one with the lines.
+fn add_people(scene: &mut Scene) {
+    (scene.slow.slowdown, scene.fast.speed) = (6, Some(speed(1.0)));
+}
+
+#[test]
+fn a_line_leaves_people_only_for_a_mac_without_them_on_which_it_ends_sooner() {
+    let moving: &[Case] = &[
+        ("idle", |_| {}),
+        ("one slot is free", |scene| scene.fast.in_flight = SLOTS - 1),
+        ("not measured", |scene| scene.fast.speed = Some(ModelSpeed::default())),
+        ("from a laptop", |scene| scene.slow.is_personal = true),
+    ];
+    let staying: &[Case] = &[
+        ("people on both", |scene| scene.fast.slowdown = 2),
+        ("to a laptop", |scene| scene.fast.is_personal = true),
+        ("a much slower Mac", |scene| scene.fast.speed = Some(speed(0.2))),
+        ("full", |scene| scene.fast.full = true),
+        ("nearly done, behind a long prompt", |scene| {
+            (scene.line.prompt, scene.line.max_tokens) = ((0..20_000).collect(), 55);
+        }),
+    ];
+
+    for (cases, moves) in [(moving, true), (staying, false)] {
+        for (name, change) in cases {
+            let mut scene = Scene::new();
+            add_people(&mut scene);
+            change(&mut scene);
+            assert_eq!(scene.moves(), moves, "{name}");
+        }
+    }
+}
+
+#[test]
+fn people_on_the_faster_mac_keep_lines_away_unless_both_have_some() {
+    check(&[("on the faster one", |scene| scene.fast.slowdown = 6)], false);
+    check(&[("on both", |scene| (scene.slow.slowdown, scene.fast.slowdown) = (6, 6))], true);
+}

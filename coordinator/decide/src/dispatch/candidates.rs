@@ -9,6 +9,7 @@ use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge, hold_back_la
 
 use super::cluster::{Cluster, NodeSnapshot};
 use super::in_flight::InFlightRequests;
+use super::people::slowdown_beside_people;
 use crate::batch_slots::batch_slots;
 use crate::fallback::RequestScope;
 
@@ -41,6 +42,7 @@ impl Cluster<'_> {
                     queued: 0,
                     in_flight: 0,
                     rivals: 0,
+                    slowdown: 1,
                     draining: self.is_leaving(request, node),
                     is_shedding: state.shedding(node.id).shed_level.sheds(request.class),
                     rank,
@@ -89,12 +91,16 @@ impl Cluster<'_> {
         let lacks_memory = |ahead| memory.behind(ahead).would_wait(engine, node.context, cached);
         let full = taken >= slots || lacks_memory(requests_ahead(request, engine, &node.in_flight));
 
+        let rivals = rivals(engine, node);
+        let has_people = rivals > 0 || node.has_had_people;
+
         let candidate = Candidate {
             node: node.id,
             report_age: node.report_age,
             queued: node.in_flight.estimate_total(of_model),
             in_flight: node.in_flight.total(),
-            rivals: rivals(engine, node),
+            rivals,
+            slowdown: if has_people { slowdown_beside_people(engine) } else { 1 },
             draining: self.is_leaving(request, node)
                 || state.gates.relocates(node.id, &request.model, self.now_s),
             is_shedding: shed_level.sheds(request.class),

@@ -33,6 +33,8 @@ pub struct NodeSnapshot {
     pub in_flight: InFlightRequests,
     /// Requests other than batch that have ended, and that the report may still count.
     pub just_ended: u32,
+    /// Whether a report has [shown people](super::shows_people) within [`PEOPLE_MEMORY`](super::PEOPLE_MEMORY).
+    pub has_had_people: bool,
     /// Usable context of the request's model in tokens, if reported.
     pub context: Option<u32>,
     /// Speed of the request's model, if reported.

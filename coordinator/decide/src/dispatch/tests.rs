@@ -97,6 +97,7 @@ impl Scene {
                 report_age: ReportAge::NOW,
                 in_flight: InFlightRequests::default(),
                 just_ended: 0,
+                has_had_people: false,
                 context: None,
                 speed: None,
                 protocol: PROTOCOL,

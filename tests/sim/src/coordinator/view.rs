@@ -7,7 +7,7 @@ use std::time::Duration;
 use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Class, NodeId, Request, Seek, ShedLevel};
-use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, RequestKind, Search};
+use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, PEOPLE_MEMORY, RequestKind, Search};
 use pomona_decide::planner::Switch;
 use pomona_decide::stages::stage_request;
 use pomona_routing::{Holders, PrefixHashes, PrefixHit};
@@ -45,6 +45,7 @@ impl View<'_> {
         let is_by_load = self.coordinator.by_load.is_some();
         let awake = self.coordinator.machine.awake(self.now);
         let in_flight = self.in_flight.borrow();
+        let is_recent = |at: u64| Duration::from_millis(awake - at) < PEOPLE_MEMORY;
         let mut nodes = Vec::new();
         for (id, connected) in &self.coordinator.sessions {
             nodes.push(NodeSnapshot {
@@ -55,6 +56,7 @@ impl View<'_> {
                 report_age: connected.report_age(awake),
                 in_flight: connected.in_flight(*id, &in_flight),
                 just_ended: self.just_ended(*id),
+                has_had_people: connected.people_seen_at.is_some_and(is_recent),
                 context: connected.capacity.context(&request.model),
                 speed: connected.model_speeds.get(&request.model).copied(),
                 protocol: if is_by_load { by_load::PROTOCOL } else { STAGES_SINCE },

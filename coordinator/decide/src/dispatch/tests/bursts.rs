@@ -33,7 +33,7 @@ impl Scene {
         scene
     }
 
-    fn burst(mut self, requests: u32) -> Shares {
+    fn burst(&mut self, requests: u32) -> Shares {
         for _ in 0..requests {
             let first = self.tries()[0];
             self.send(first, 1);
@@ -123,4 +123,40 @@ fn only_a_line_moves_to_a_faster_mac_and_only_to_one_that_may_take_it() {
     ];
     let decide = |scene: &Scene| scene.cluster().faster_node(&scene.request, RACK, &scene.hits);
     check(Scene::line_beside_faster_mac, decide, cases);
+}
+
+#[test]
+fn lines_avoid_a_mac_with_people_until_the_others_are_full() {
+    for has_common_prefix in [false, true] {
+        let mut scene = Scene::batch();
+        scene.node(RACK).has_had_people = true;
+        if has_common_prefix {
+            scene.hits = [RACK, SPARE, RENTED].map(|id| (id, PrefixHit { tokens: 64, own: 0 })).into();
+        }
+
+        assert_eq!(scene.burst(26), [0, 13, 13, 0]);
+        assert_eq!(scene.burst(70), [32, 32, 32, 0], "a long job fills the Mac");
+    }
+}
+
+#[test]
+fn a_new_agent_does_not_join_one_whose_mac_has_got_fewer_lines() {
+    let mut scene = Scene::batch();
+    scene.node(RACK).has_had_people = true;
+    scene.burst(80);
+
+    scene.request = Scene::plain().request;
+    assert_eq!(scene.tries()[0], SPARE);
+}
+
+#[test]
+fn people_change_no_placement_if_they_are_everywhere_or_batch_has_a_full_share() {
+    let mut everywhere = Scene::batch();
+    [RACK, SPARE, RENTED].into_iter().for_each(|id| everywhere.node(id).has_had_people = true);
+    assert_eq!(everywhere.burst(30), [10, 10, 10, 0]);
+
+    let mut full_share = Scene::batch();
+    full_share.node(RACK).has_had_people = true;
+    full_share.engine(RACK).knobs.batch.step_share = 100;
+    assert_eq!(full_share.burst(30), [10, 10, 10, 0]);
 }

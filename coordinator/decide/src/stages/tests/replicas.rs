@@ -62,6 +62,7 @@ impl Scene {
                 report_age: ReportAge::NOW,
                 in_flight: InFlightRequests::default(),
                 just_ended: 0,
+                has_had_people: false,
                 context: None,
                 speed: Some(MINI),
                 protocol: STAGES_SINCE,
