@@ -43,6 +43,8 @@ pub struct Candidate {
     pub is_shedding: bool,
     /// Index of its kind of machine in the class's fallback list.
     pub rank: usize,
+    /// Whether it is a rented Mac, and those directly follow the rack in that list.
+    pub follows_rack: bool,
     /// Whether a person sits at it.
     pub is_personal: bool,
     /// Slots for this class.
@@ -185,6 +187,7 @@ impl Candidate {
             draining: false,
             is_shedding: false,
             rank: 0,
+            follows_rack: false,
             is_personal: false,
             slots: 4,
             full: false,

@@ -6,7 +6,8 @@ mod tests;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use pomona_common::limits;
+use pomona_common::request::stage::{MAX_STAGES, MIN_STAGES_SAVING};
+use pomona_common::{Request, limits};
 
 use crate::candidate::{Candidate, WORTH_WAITING};
 use crate::rendezvous::Rendezvous;
@@ -17,18 +18,45 @@ const EQUAL_TIME_FACTOR: f64 = 1.25;
 /// A conversation leaves its cache only to save this share of its time, and [`MIN_SAVING`].
 pub(crate) const MIN_SAVED_SHARE: f64 = 0.25;
 const MIN_SAVING: Duration = Duration::from_secs(2);
+/// Assumed rate of an office's uplink, 20 Mbit/s.
+const UPLINK_BYTES_PER_S: f64 = 2.5e6;
 
 /// A candidate with the cached tokens that [speak for it](Candidate::warm_for).
 pub(crate) type Entrant<'a> = (&'a Candidate, u32);
+
+/// Time for a request's way to a rented Mac.
+pub(crate) fn upload_time(request: &Request) -> Duration {
+    let images: usize = request.images.iter().map(|image| image.file.len()).sum();
+    let bytes = images + request.length() as usize * size_of::<u32>();
+    Duration::from_secs_f64(bytes as f64 / UPLINK_BYTES_PER_S)
+}
+
+/// Whether a request would go to a rented Mac that does not have its conversation, instead of to the rack.
+fn leaves_rack(candidate: &Candidate) -> bool {
+    candidate.follows_rack && candidate.warm.own == 0
+}
+
+/// The time that the rack's Macs without people may save by prefilling a prompt together.
+fn saving_of_stages(group: &[Entrant<'_>], work: Work) -> Duration {
+    let idle = group.iter().map(|(candidate, _)| candidate).filter(|c| !c.follows_rack && c.rivals == 0);
+    let prefills: Vec<_> =
+        idle.filter_map(|c| Work { answer: 0, ..work }.time(&c.speed?, c.warm.tokens, 0)).collect();
+
+    let alone = prefills.iter().min().copied().unwrap_or_default();
+    let saving = alone - alone / prefills.len().clamp(1, MAX_STAGES) as u32;
+    if saving >= MIN_STAGES_SAVING { saving } else { Duration::ZERO }
+}
 
 /// Orders candidates that are equally fit, best first, each with the reason.
 pub(crate) fn by_finishing_time<'a>(
     group: &[Entrant<'a>],
     work: Work,
     rendezvous: Rendezvous,
+    upload: Duration,
 ) -> Vec<(&'a Candidate, &'static str)> {
     let field = Field::of(group, work);
     let fastest = work.fastest(group.iter().filter_map(|(candidate, _)| candidate.speed));
+    let margin = MIN_SAVING.max(saving_of_stages(group, work));
     let timed = |&(candidate, warm): &Entrant<'a>| {
         let warm = if field.ignores_prefix(candidate) { 0 } else { warm };
         // However busy its node is, a long conversation would have to be prefilled elsewhere.
@@ -37,7 +65,10 @@ pub(crate) fn by_finishing_time<'a>(
             _ => warm,
         };
         let time = work.least_time(candidate.speed, &fastest, cached, candidate.rivals);
-        (candidate, warm, time)
+
+        let way = if candidate.follows_rack { upload } else { Duration::ZERO };
+        let margin = if leaves_rack(candidate) { margin } else { Duration::ZERO };
+        (candidate, warm, time.saturating_add(way).saturating_add(margin))
     };
     let mut order: Vec<_> = group.iter().map(timed).collect();
     let earliest = order.iter().map(|(_, warm, time)| (*time, Reverse(*warm))).min();
@@ -57,6 +88,7 @@ pub(crate) fn by_finishing_time<'a>(
     order.sort_by_cached_key(|&(candidate, warm, time)| {
         (
             is_behind(candidate, warm, time).then_some(time),
+            leaves_rack(candidate),
             Reverse(warm),
             // A Mac with people has fewer of a job's lines, which must not draw further people to it.
             candidate.load().saturating_mul(candidate.slowdown),

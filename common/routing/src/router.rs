@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use pomona_common::{Class, NodeId, Request};
 
 use crate::candidate::{Candidate, WORTH_WAITING};
-use crate::pace::{Entrant, by_finishing_time};
+use crate::pace::{Entrant, by_finishing_time, upload_time};
 use crate::rendezvous::Rendezvous;
 use crate::sharing::with_shared_ranks;
 use crate::work::Work;
@@ -31,7 +31,8 @@ pub struct Route {
 /// kinds, the earliest expected finish, the longest cached prefix (unless the node is much busier than others of its
 /// kind), the lowest load, room for the longest answer, the conversation's [`Rendezvous`] order.
 ///
-/// Rack and rented Macs are one kind for bulk work, and for other work once they are full.
+/// Rack and rented Macs are one kind for bulk work, and for other work once they are full. They are for agents too if the
+/// list names rented Macs directly after the rack, which then wins ties.
 ///
 /// Batch ignores times, prefers nodes without people, and ends with the fallback list and the id. For it,
 /// a full node counts as free if a slot comes free soon and it has much more of the conversation than the nodes with free
@@ -63,9 +64,10 @@ pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
         groups.entry(c.misfit(is_full(c))).or_default().push((c, warm(c)));
     }
     let (work, rendezvous) = (Work::of(request), Rendezvous::of(request));
+    let upload = upload_time(request);
     let sorted = |group: Vec<_>| match class {
         Class::Batch => by_prefix_and_load(group),
-        Class::Interactive | Class::Background => by_finishing_time(&group, work, rendezvous),
+        Class::Interactive | Class::Background => by_finishing_time(&group, work, rendezvous, upload),
     };
     let order: Vec<_> = groups.into_values().flat_map(sorted).collect();
     let alone = order.len() == 1;

@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use pomona_common::{Class, Request};
+use pomona_common::{Class, Request, Task};
 
 use crate::candidate::{Candidate, WORTH_WAITING};
 use crate::pace::MIN_SAVED_SHARE;
@@ -23,7 +23,8 @@ pub fn hold_back_laptops(candidates: &mut [Candidate]) {
 }
 
 /// The candidates as the router compares them, in the order of the fallback list. Rack and rented Macs share one rank
-/// for bulk work, and for other work once they are full, so that no queue grows beside a shorter one.
+/// for bulk work, and for other work once they are full, so that no queue grows beside a shorter one. For agents, rented
+/// Macs that directly follow the rack have its rank, and only those keep `follows_rack`.
 pub(crate) fn with_shared_ranks(candidates: &[Candidate], request: &Request) -> Vec<Candidate> {
     let shared_rank = candidates.iter().filter(|c| !c.is_personal).map(|c| c.rank).min();
     let mut compared = candidates.to_vec();
@@ -33,11 +34,21 @@ pub(crate) fn with_shared_ranks(candidates: &[Candidate], request: &Request) -> 
         if waits_for_cache(c, candidates, request) {
             c.full = false;
         }
+
+        c.follows_rack &= is_agents(request) && !c.full;
+        c.rank -= usize::from(c.follows_rack);
         if !c.is_personal && (c.full || is_bulk(request)) {
             c.rank = shared_rank.unwrap_or(c.rank);
         }
     }
     compared
+}
+
+/// An answer that has begun prefers the rack, to which its KV travels quickly.
+fn is_agents(request: &Request) -> bool {
+    let is_new_turn =
+        matches!(request.task, Task::Generate | Task::Score | Task::Forward(_)) && request.resume.is_empty();
+    request.class == Class::Interactive && request.has_default_class() && is_new_turn
 }
 
 fn is_bulk(request: &Request) -> bool {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +11,8 @@ use crate::id::NodeId;
 
 /// Most stages of one prompt. Each further one saves less, and is one more machine that can fail.
 pub const MAX_STAGES: usize = 4;
+/// Least expected saving for which a prefill is shared.
+pub const MIN_STAGES_SAVING: Duration = Duration::from_secs(10);
 
 /// A range of a model's layers, computed for a whole prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

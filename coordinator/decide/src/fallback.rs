@@ -49,6 +49,16 @@ impl ClusterState {
         self.rank(&self.fallback(scope.class), (scope.model, scope.pools), node)
     }
 
+    /// Whether a node is rented, and a class's list names rented Macs directly after the rack.
+    pub(crate) fn follows_rack(&self, class: Class, node: NodeId) -> bool {
+        if self.nodes.get(&node).is_none_or(|record| record.role != MachineRole::Rented) {
+            return false;
+        }
+
+        let list = self.fallback(class);
+        list.rank(MachineRole::Rack).is_some_and(|rack| list.rank(MachineRole::Rented) == Some(rack + 1))
+    }
+
     /// The list of a class that is in force.
     pub fn fallback(&self, class: Class) -> Cow<'_, Fallback> {
         Fallback::in_force(self.fallbacks.current(), class)

@@ -25,7 +25,8 @@ impl Cluster<'_> {
         candidates.retain(|candidate| {
             let time = |cached| work.least_time(candidate.speed, &fastest, cached, candidate.rivals);
             let cached = candidate.warm.tokens;
-            let expected = match self.fetch(request, cached) {
+            // An uplink is slower than a prefill.
+            let expected = match self.fetch(request, cached).filter(|_| !candidate.follows_rack) {
                 // The current target goes on with the answer until the new one has its KV.
                 _ if request.task.is_warm_up() => time(work.prompt),
                 // An engine gives up a transfer that is slower than its prefill.

@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use pomona_common::NodeId;
 use pomona_common::machine::speed::{ModelSpeed, Staging};
-use pomona_common::request::stage::{MAX_STAGES, SharedPrefill, Stage};
+use pomona_common::request::stage::{MAX_STAGES, MIN_STAGES_SAVING, SharedPrefill, Stage};
 
 /// Fewest uncached tokens that are shared. Stages overlap only across chunks.
 pub(super) const MIN_SHARED_TOKENS: u32 = 1024;
 /// Cached share of a prompt from which no mode shares it. Stages start at the first token, so each of four would compute
 /// more than the decoder lacks.
 const MAX_CACHED_SHARE: f64 = 0.75;
-/// Least saving, as a time and as a share, that is worth occupying further machines.
-const MIN_SAVING: Duration = Duration::from_secs(10);
+/// Least share of the time whose saving is worth occupying further machines.
 const MIN_SAVED_SHARE: f64 = 0.3;
 /// A further stage has to cut the time to this share: it is one more machine that can fail.
 const FURTHER_STAGE_SHARE: f64 = 0.95;
@@ -156,7 +155,7 @@ pub fn plan_stages(
 
 fn saves_enough(alone: Duration, together: Duration) -> bool {
     let saving = alone.saturating_sub(together);
-    saving >= MIN_SAVING && saving >= alone.mul_f64(MIN_SAVED_SHARE)
+    saving >= MIN_STAGES_SAVING && saving >= alone.mul_f64(MIN_SAVED_SHARE)
 }
 
 /// Bisects for the first value after `holds` that fails a monotonic test; `fails` at the latest.

@@ -160,3 +160,31 @@ fn people_change_no_placement_if_they_are_everywhere_or_batch_has_a_full_share()
     full_share.engine(RACK).knobs.batch.step_share = 100;
     assert_eq!(full_share.burst(30), [10, 10, 10, 0]);
 }
+
+#[test]
+fn agents_spread_to_rented_macs_only_where_those_directly_follow_the_rack() {
+    fn set_list(scene: &mut Scene, list: &str) {
+        let mut set = Fallbacks { version: 1, ..Fallbacks::default() };
+        set.set(Class::Interactive, list.parse().unwrap());
+        scene.state.fallbacks.add(&Revision { set, by: String::new(), at_s: 1 });
+    }
+
+    let cases: &[Case<Shares>] = &[
+        ("by default", |_| {}, [2, 2, 2, 0]),
+        ("as the last choice", |scene| set_list(scene, "local, rack, laptop, rented"), [3, 3, 0, 0]),
+        ("not in the list", |scene| set_list(scene, "local, rack, laptop"), [3, 3, 0, 0]),
+        ("a private model", Scene::make_private, [3, 3, 0, 0]),
+        ("a key's pools", Scene::limit_to_own_macs, [3, 3, 0, 0]),
+        ("editors", |scene| scene.request.class_reason = ClassReason::Header, [3, 3, 0, 0]),
+    ];
+    for (name, change, expected) in cases {
+        let mut scene = Scene::plain();
+        scene.request.max_tokens = 200;
+        for node in &mut scene.nodes {
+            node.speed = Some(ModelSpeed { decode_ns_per_token: Some(50_000_000), ..ModelSpeed::default() });
+        }
+
+        change(&mut scene);
+        assert_eq!(scene.burst(6), *expected, "{name}");
+    }
+}
