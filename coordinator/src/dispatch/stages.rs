@@ -76,7 +76,7 @@ async fn ask_stage(
 ) -> Result<GrantedStream, Failure> {
     let connected = sessions.get(node).ok_or(Failure::NodeLost)?;
     // Replicas are not reserved by a plan, since most plans are for prompts that turn out to be cached.
-    if node != decoder && connected.in_flight().total() > 0 {
+    if node != decoder && connected.in_flight().but_batch() > 0 {
         return Err(Failure::Overloaded {
             detail: "the machine is no longer idle".to_owned(),
             retry_after_s: 1,

@@ -179,15 +179,11 @@ fn sequences_but_batch(engine: &EngineReport) -> u32 {
     sequences(engine, Class::Interactive).saturating_add(sequences(engine, Class::Background))
 }
 
-fn in_flight_but_batch(in_flight: &InFlightRequests) -> u32 {
-    in_flight.total() - in_flight.of_class(Class::Batch)
-}
-
 /// Sequences other than batch, by the report or by this coordinator's newer count.
 fn rivals(engine: &EngineReport, node: &NodeSnapshot) -> u32 {
     // After a quick tool call, an agent's previous turn would be its rival.
     let running = sequences_but_batch(engine).saturating_sub(node.just_ended);
-    running.max(in_flight_but_batch(&node.in_flight))
+    running.max(node.in_flight.but_batch())
 }
 
 /// Requests that hold no memory by the node's last report, and get theirs first. Batch gives its memory up.
@@ -196,7 +192,7 @@ fn requests_ahead(request: &Request, engine: &EngineReport, in_flight: &InFlight
         return 0;
     }
 
-    let unreported = in_flight_but_batch(in_flight).saturating_sub(sequences_but_batch(engine));
+    let unreported = in_flight.but_batch().saturating_sub(sequences_but_batch(engine));
     // A handover has to start at once.
     let queue = engine.classes.get(&request.class).filter(|_| request.seek.is_optional());
     unreported.saturating_add(queue.map_or(0, |class| class.waiting))

@@ -58,6 +58,10 @@ impl InFlightRequests {
         self.now.of_class[class]
     }
 
+    pub fn but_batch(&self) -> u32 {
+        self.total() - self.of_class(Class::Batch)
+    }
+
     /// The sequences of a class on the node now: other senders' part of the reported ones, and this coordinator's.
     pub(super) fn estimate(&self, class: Class, reported: u32) -> u32 {
         reported.saturating_sub(self.at_report.of_class[class]).saturating_add(self.of_class(class))

@@ -94,7 +94,10 @@ impl Cluster<'_> {
                 continue;
             };
             let replica = StageNode { node: node.id, speed: node.speed.unwrap_or_default() };
-            let classes = engine.classes.values();
+            // Batch work yields to a stage.
+            let classes = [Class::Interactive, Class::Background]
+                .into_iter()
+                .filter_map(|class| engine.classes.get(&class));
             let reported: u64 =
                 classes.map(|class| u64::from(class.running) + u64::from(class.waiting)).sum();
             // The decoder's report may still count the agent's previous turn.
@@ -115,7 +118,7 @@ impl Cluster<'_> {
         Ok(plan)
     }
 
-    /// A node's engine, if the node may see the prompt, is fit for work, and runs nothing for this coordinator.
+    /// A node's engine, if the node may see the prompt, is fit for work, and runs only batch work for this coordinator.
     fn stage_engine<'a>(&self, search: Search<'_>, node: &'a NodeSnapshot) -> Option<&'a EngineReport> {
         let (state, request, id) = (self.state, search.request, node.id);
         let engine = node.report.as_ref()?.engine.as_ref()?;
@@ -125,7 +128,7 @@ impl Cluster<'_> {
         let is_able = node.protocol >= STAGES_SINCE
             && engine.models.contains_key(&request.model)
             && ContextFit::of(request, node.context).refusal().is_none();
-        let is_free = node.in_flight.total() == 0
+        let is_free = node.in_flight.but_batch() == 0
             && !node.report_age.is_late()
             && !state.availability(id, self.now_s).is_draining()
             && !state.gates.relocates(id, &request.model, self.now_s)

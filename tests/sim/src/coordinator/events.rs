@@ -29,7 +29,12 @@ impl Coordinator {
         match (&event, self.answers.asked(number)) {
             (GenerationEvent::Granted, Some(asked)) => self.affinity.note(&PrefixHashes::of(asked), node, at),
             (GenerationEvent::AwaitsStages, Some(_)) => {
-                let busy: Vec<NodeId> = self.in_flight().into_iter().map(|(node, _)| node).collect();
+                let busy: Vec<NodeId> = self
+                    .in_flight()
+                    .into_iter()
+                    .filter(|(_, kind)| kind.class != Class::Batch)
+                    .map(|(node, _)| node)
+                    .collect();
                 return sent(self.errands.start_stages(number, &busy));
             }
             (GenerationEvent::Chunk(_), Some(_)) => effects = sent(self.errands.end_stages(number)),

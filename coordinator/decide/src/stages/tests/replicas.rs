@@ -79,7 +79,14 @@ impl Scene {
     }
 
     fn report_running(&mut self, index: usize, running: u32) {
-        self.engine(index).classes.entry(Class::Batch).or_default().running = running;
+        self.engine(index).classes.entry(Class::Interactive).or_default().running = running;
+    }
+
+    fn run_job(&mut self) {
+        for index in 0..self.nodes.len() {
+            self.engine(index).classes.entry(Class::Batch).or_default().running = 32;
+            self.nodes[index].in_flight.begin(RequestKind { class: Class::Batch, is_editors: false });
+        }
     }
 
     fn set_role(&mut self, node: NodeId, role: MachineRole) {
@@ -109,6 +116,7 @@ fn idle_rack_replicas_take_part() {
         ("idle", |_| ()),
         ("background", |s| s.request.class = Class::Background),
         ("the decoder reports the last turn", |s| s.report_running(0, 1)),
+        ("beside a job", Scene::run_job),
         ("through a node of the team", |s| s.ingress = Some(HELPER)),
         ("a key for the rack only", |s| s.request.pools = Pools::only([MachineRole::Rack])),
     ];
@@ -127,6 +135,10 @@ fn other_replicas_are_left_out() {
         ("small context", |s| s.nodes[1].context = Some(TOKENS)),
         ("just asked", |s| s.nodes[1].in_flight.begin(RequestKind::of(&s.request))),
         ("busy", |s| s.report_running(1, 1)),
+        ("busy beside a job", |s| {
+            s.run_job();
+            s.report_running(1, 1);
+        }),
         ("silent", |s| s.nodes[1].report_age.age_ms = 60_000),
         ("far away", |s| s.nodes[1].report_age.line = Line::Wan),
         ("has failed this answer", |s| s.avoid.push(HELPER)),
