@@ -319,8 +319,12 @@ pub const BLOB_HOLDER_ABSENCE: Duration = Duration::from_secs(600);
 /// Batch jobs that send lines at a time; further ones wait. Each has an index of up to 2 MB in memory.
 pub const ACTIVE_JOBS: usize = 32;
 pub const ACTIVE_JOBS_OF_OWNER: usize = 8;
-/// Lines of all jobs in flight. A quarter of the batch class is left to clients.
-pub const JOB_LINES_IN_FLIGHT: u32 = REQUESTS_OF_CLASS as u32 / 4 * 3;
+/// The bound on all jobs' lines in flight follows the Macs' slots within this range. The batch class's bound is a third
+/// higher, so a quarter of it is left to clients, and it stays within [`HTTP_CONNECTIONS`].
+pub const JOB_LINES_IN_FLIGHT: std::ops::RangeInclusive<usize> =
+    REQUESTS_OF_CLASS / 4 * 3..=JOB_LINES_AT_MOST;
+/// The lines of 48 Macs.
+const JOB_LINES_AT_MOST: usize = 2304;
 /// Bytes of those lines, about a million tokens. Parsed, rendered and tokenised they take several times as much.
 pub const JOB_BYTES_IN_FLIGHT: u64 = 4 * 1024 * 1024;
 /// So many bytes of an image count as one of those. That admits 16 photos of 3 MB.

@@ -79,6 +79,15 @@ impl SharedLimit {
         Self { limit, taken: BTreeMap::new() }
     }
 
+    pub fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Requests beyond a lower limit keep their places.
+    pub fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
     /// Returns whether the caller gets a place.
     pub fn try_take(&mut self, caller: CallerId) -> bool {
         let own = self.taken.get(&caller).copied().unwrap_or(0);

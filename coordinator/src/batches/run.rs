@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pomona_api::Backend;
 use pomona_clocks::settled_s;
 use pomona_common::{BatchId, limits};
 use pomona_decide::{BatchCommand, JobRecord};
@@ -120,10 +121,11 @@ fn no_place() -> String {
     )
 }
 
-/// Remembers the nodes' memory on every coordinator, as any may lead when a node has left.
+/// Remembers the nodes' memory on every coordinator, as any may lead when a node has left. Also sizes the batch class.
 async fn observe(backend: &CoordinatorBackend, members: &Mutex<Members>) {
     loop {
         members.lock().observe(&backend.replica.known(), &backend.sessions);
+        backend.ingress_stats().make_room_for_lines(window::lines_of_cluster(&backend.sessions));
         pomona_clocks::tick(OBSERVE_INTERVAL).await;
     }
 }

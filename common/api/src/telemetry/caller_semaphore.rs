@@ -37,6 +37,14 @@ impl CallerSemaphore {
         Some(CallerPermit { state: self.0.clone(), caller })
     }
 
+    pub(crate) fn limit(&self) -> usize {
+        self.0.lock().limit.limit()
+    }
+
+    pub(crate) fn set_limit(&self, limit: usize) {
+        self.0.lock().limit.set_limit(limit);
+    }
+
     pub(crate) fn taken(&self) -> usize {
         self.0.lock().limit.total()
     }

@@ -120,6 +120,17 @@ impl IngressStats {
         }
     }
 
+    /// Sizes the batch class for Macs that take so many lines of jobs at once.
+    pub fn make_room_for_lines(&self, lines: usize) {
+        let lines = lines.clamp(*limits::JOB_LINES_IN_FLIGHT.start(), *limits::JOB_LINES_IN_FLIGHT.end());
+        self.under_way[Class::Batch].set_limit(lines.div_ceil(3) * 4);
+    }
+
+    /// The lines that all jobs may have in flight: three quarters of the batch class.
+    pub fn job_lines(&self) -> usize {
+        self.under_way[Class::Batch].limit() / 4 * 3
+    }
+
     /// The busiest caller of each limit that has refused a request lately, and its number of requests.
     pub fn busiest_callers(&self) -> impl Iterator<Item = (CallerId, usize)> {
         let limits = self.under_way.iter().chain([&self.editors_under_way]);
@@ -235,5 +246,19 @@ mod tests {
         let refusals = [("a", 100), ("a", 159), ("b", 159), ("a", 160), ("a", 161)];
         let logged = refusals.map(|(model, at_s)| stats.note_length_refusal(&model.parse().unwrap(), at_s));
         assert_eq!(logged, [true, false, true, true, false]);
+    }
+
+    #[test]
+    fn only_the_batch_class_grows_with_the_macs_and_leaves_clients_a_quarter() {
+        for (wanted, lines, of_class) in [(48, 384, 512), (1440, 1440, 1920), (usize::MAX, 2304, 3072)] {
+            let stats = IngressStats::default();
+            stats.make_room_for_lines(wanted);
+
+            let places = |class| {
+                std::iter::from_fn(|| stats.permit(class, CallerId::Key(1)).ok()).collect::<Vec<_>>().len()
+            };
+            assert_eq!((stats.job_lines(), places(Class::Batch)), (lines, of_class));
+            assert_eq!(places(Class::Background), limits::REQUESTS_OF_CLASS);
+        }
     }
 }

@@ -174,7 +174,8 @@ impl Lines {
         let model = pomona_api::find_model(&**backend, &model_name);
         let model = model.ok().map(|(record, _)| record.name);
         let state = backend.replica.known();
-        let demand = window::demand(&state, &backend.sessions, self.spec.owner, model, bytes);
+        let demand =
+            window::demand(&state, &backend.sessions, backend.ingress_stats(), self.spec.owner, model, bytes);
         if demand.window > std::mem::replace(&mut self.window, demand.window) {
             self.queue.resume();
         }

@@ -19,6 +19,8 @@ pub(super) struct Demand {
     pub(super) destination: Destination,
     /// Lines that the destination takes at once.
     pub(super) window: u32,
+    /// Lines that all jobs may run at once.
+    pub(super) cluster_limit: u32,
     /// Lines that the owner may run at once.
     pub(super) owner_limit: u32,
     pub(super) bytes: u64,
@@ -96,17 +98,19 @@ impl Shares {
         let eligible = waiting.filter(|(_, share)| fits(share) || lacks_its_part(share));
         let (_, id, does_fit) =
             eligible.filter_map(|(id, share)| Some((self.rank(share)?, *id, fits(share)))).min()?;
-        (does_fit && lines < limits::JOB_LINES_IN_FLIGHT).then_some(id)
+        does_fit.then_some(id)
     }
 
-    /// Sort key of a job; `None` if its window or its owner's limit is full.
+    /// Sort key of a job; `None` if its window or a limit is full.
     fn rank(&self, share: &Share) -> Option<(u32, u64, u32, u64)> {
         let demand = &share.demand;
         let of_owner = self.lines(|other| other.owner == demand.owner);
         let at_destination = self.lines(|other| other.destination == demand.destination);
         let owned = self.jobs.values().filter(|other| other.demand.owner == demand.owner);
         let owner_start = owned.map(|other| other.last_start).max().unwrap_or(0);
-        let has_room = at_destination < demand.window && of_owner < demand.owner_limit;
+        let has_room = at_destination < demand.window
+            && of_owner < demand.owner_limit
+            && self.lines(|_| true) < demand.cluster_limit;
         has_room.then_some((of_owner, owner_start, share.lines, share.last_start))
     }
 
@@ -127,6 +131,7 @@ mod tests {
             owner: BatchOwner::Key(KeyId::from_bits(key)),
             destination: Destination { model: None, pools: Pools::default() },
             window,
+            cluster_limit: 900,
             owner_limit: u32::MAX,
             bytes: 1,
         }
@@ -186,7 +191,7 @@ mod tests {
         demands[1].owner_limit = 2;
         assert_eq!(fill(&mut Shares::default(), &demands), [4, 2, 8]);
         let all = fill(&mut Shares::default(), &[demand(1, u32::MAX)]);
-        assert_eq!(all, [limits::JOB_LINES_IN_FLIGHT]);
+        assert_eq!(all, [900]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Sizes the window of lines in flight by the batch slots of the nodes.
 
+use pomona_api::IngressStats;
 use pomona_clocks::wall_s;
 use pomona_common::policy::key::KeyTerms;
 use pomona_common::{Audience, BatchOwner, Class, ModelName, NodeId};
@@ -7,6 +8,7 @@ use pomona_decide::batch_slots::{batch_slots, lines_of_key, lines_on_node};
 use pomona_decide::{ClusterState, RequestScope};
 
 use super::shares::{Demand, Destination};
+use crate::nodes::connected::Connected;
 use crate::nodes::sessions::Sessions;
 
 /// A node that has the model loaded.
@@ -58,10 +60,21 @@ fn capacities(
     nodes.collect()
 }
 
+/// The lines that all nodes with a model take at once.
+pub(super) fn lines_of_cluster(sessions: &Sessions) -> usize {
+    let of_node = |connected: &Connected| {
+        let report = connected.snapshot().report.clone()?;
+        let engine = report.engine.as_ref().filter(|engine| !engine.models.is_empty())?;
+        Some(lines_on_node(engine.knobs.batch.max_slots) as usize)
+    };
+    sessions.all().values().filter_map(|connected| of_node(connected)).sum()
+}
+
 /// The demand for one line, under the present terms of its key and the latest reports.
 pub(super) fn demand(
     state: &ClusterState,
     sessions: &Sessions,
+    stats: &IngressStats,
     owner: BatchOwner,
     model: Option<ModelName>,
     bytes: u64,
@@ -71,6 +84,7 @@ pub(super) fn demand(
     Demand {
         owner,
         window: window(capacities(state, sessions, &destination, state.job_origin(owner)).into_iter()),
+        cluster_limit: stats.job_lines() as u32,
         owner_limit: terms.map_or(u32::MAX, |terms| lines_of_key(terms, destination.model.as_ref())),
         destination,
         bytes,
