@@ -208,7 +208,7 @@ fn run_agents(arguments: &AgentsArguments) -> anyhow::Result<()> {
     let skipped = skipped(arguments.traces.as_deref());
     let figures = json!({ "agents": comparison.json(), "requests": hour.source, "ran": runs.len(), "skipped": skipped });
     println!("{figures}");
-    Ok(())
+    ensure_unbroken(&runs)
 }
 
 fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
@@ -241,7 +241,18 @@ fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
     let figures =
         json!({ "day": report.json(), "requests": hour.source, "ran": runs.len(), "skipped": skipped });
     println!("{figures}");
-    Ok(())
+    ensure_unbroken(&runs)
+}
+
+fn ensure_unbroken(runs: &[Figures]) -> anyhow::Result<()> {
+    // Other routers promise nothing.
+    let mut ours = runs.iter().filter(|run| run.policy == Policy::Pomona);
+    match ours.find_map(|run| Some((run, run.first_broken.as_ref()?))) {
+        Some((run, broken)) => {
+            anyhow::bail!("seed {} at {} % load broke an invariant: {broken}", run.seed, run.load)
+        }
+        None => Ok(()),
+    }
 }
 
 /// What these days come to, or have come to before.

@@ -113,6 +113,13 @@ pub struct Node {
     pub clock_off_s: i64,
 }
 
+/// The time of a prefill by a Mac's true speed.
+#[derive(Debug, Clone, Copy)]
+pub struct Slowdown {
+    pub usual_ms: f64,
+    pub times: f64,
+}
+
 pub enum Effect {
     Dial(SocketAddr),
     Send(u64, Wire),
@@ -121,7 +128,7 @@ pub enum Effect {
     /// Event for a client of its endpoint, and the number of moves if it is the last.
     Deliver(u64, GenerationEvent, Option<u32>),
     /// An interactive answer of its own endpoint is asked for elsewhere first, although its engine has the model.
-    Strays(u64),
+    Strays(u64, Slowdown),
 }
 
 impl Node {

@@ -375,6 +375,11 @@ pub fn broken(world: &World) -> Vec<String> {
         let mut kills = world.nodes.iter().filter_map(|node| node.kills.get(model));
         kills.any(|kills| *kills >= 2)
     };
+    let did_refuge_shed = |at: u64| {
+        let mut steps = world.shed_levels.iter().rev();
+        let latest = steps.find(|(when, node, ..)| *when <= at && *node == node_id(0));
+        latest.is_some_and(|(.., level)| level.sheds(Class::Batch))
+    };
     for (number, client) in &world.clients {
         let holds = match client.end {
             Some(End::Finished | End::WithEntry | End::GivenUp) => true,
@@ -382,6 +387,12 @@ pub fn broken(world: &World) -> Vec<String> {
             // be left that is allowed to have the model.
             Some(End::Failed { .. }) if client.class == Class::Batch && client.got > 0 => {
                 is_forbidden(&client.model)
+            }
+            // Its own gates may close the undisturbed machine to new batch work.
+            Some(End::Failed { moves: 0 })
+                if client.class == Class::Batch && did_refuge_shed(client.last) =>
+            {
+                true
             }
             // An answer moves three times; one that is still unlucky ends with an error.
             Some(End::Failed { moves: 3 }) => true,

@@ -395,10 +395,11 @@ impl World {
                     self.send(Id::Node(node), Id::Coordinator(number), session, Wire::Close);
                 }
                 node::Effect::Deliver(number, event, ended) => self.deliver_to_client(number, event, ended),
-                node::Effect::Strays(number) => {
+                node::Effect::Strays(number, node::Slowdown { usual_ms, times }) => {
                     let (now, node) = (self.now, self.nodes[node].id.short());
                     self.broken.push(format!(
-                        "{now}: interactive answer {number} strays from {node}, which has its model"
+                        "{now}: interactive answer {number} strays from {node}, which has its model: \
+                         its prefill of {usual_ms:.0} ms would take {times:.2} times as long"
                     ));
                 }
             }

@@ -24,6 +24,7 @@ impl Node {
         let is_busy = self.admit(number, &request, now);
         let is_late = self.is_late(&request, 0, now);
         let may_leave = is_busy || self.is_offloadable(&request) || self.may_leave(number, &request, now);
+        let slowdown = self.true_slowdown(number, &request, now);
         self.answers.ask(number, request, hold, now);
         let within = self.offload.as_ref().and_then(|offload| offload.finish_within(number));
         let bounds = within.filter(|_| !is_late).map(|within| (number, within));
@@ -39,7 +40,7 @@ impl Node {
                 .iter()
                 .any(|effect| matches!(effect, answers::Effect::Open(IngressTarget::Coordinator(_), ..)));
         if strays {
-            effects.push(Effect::Strays(number));
+            effects.push(Effect::Strays(number, slowdown));
         }
         effects.extend(self.follow(next, now));
         effects
@@ -88,7 +89,7 @@ impl Node {
                         && !self.is_offloadable(&request)
                         && !self.may_leave(number, &request, now)
                     {
-                        effects.push(Effect::Strays(number));
+                        effects.push(Effect::Strays(number, self.true_slowdown(number, &request, now)));
                     }
                     effects.push(Effect::Send(to, Wire::Open(number, request)));
                 }

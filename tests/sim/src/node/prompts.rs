@@ -7,7 +7,7 @@ use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Request, Slo};
 use pomona_node_decide::{IngressTarget, Strain};
 
-use super::Node;
+use super::{Node, Slowdown};
 use crate::engine::Requester;
 
 /// Milliseconds for which steps count while the Mac reports heat, as in docs/reference/thresholds.md.
@@ -41,6 +41,11 @@ impl Node {
     /// Whether a request may leave although the node is awake and has the model: by the Mac's true speed its prefill
     /// takes over `SLOWED_MS` longer than usual, now or when the steps ran that the node goes by.
     pub(super) fn may_leave(&self, number: u64, asked: &Request, now: u64) -> bool {
+        let Slowdown { usual_ms, times } = self.true_slowdown(number, asked, now);
+        usual_ms * (times - 1.0) > SLOWED_MS
+    }
+
+    pub(super) fn true_slowdown(&self, number: u64, asked: &Request, now: u64) -> Slowdown {
         let running = self.machine.running(now);
         let counts = if Strain::of(&self.mac.report()).is_warm { SLOW_STEPS } else { PROBE_LAG_MS };
         let lately = self.slowed.filter(|(at, _)| running - at <= counts);
@@ -51,7 +56,7 @@ impl Node {
         let kept = admitted.unwrap_or_else(|| self.engine.kept(asked));
         let tokens = (asked.prompt.len() as u32).saturating_sub(kept);
         let usual_ms = record.map_or(0.0, |record| self.mac.usual_ms(record.weight_bytes, tokens));
-        usual_ms * (times - 1.0) > SLOWED_MS
+        Slowdown { usual_ms, times }
     }
 
     /// Answers granted here that will be late.

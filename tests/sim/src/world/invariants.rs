@@ -11,13 +11,15 @@ use crate::world::World;
 
 /// Memory of every machine that nothing is planned for, in bytes.
 const RESERVE_BYTES: u64 = 2 << 30;
-/// Minimum milliseconds between a step down and the next step up; the second holds on battery, the third where memory
-/// is short, the chip throttles or a gate has waited for its own time.
+/// Minimum milliseconds between a step down and the next step up; the second holds for a cause that lasts, the third
+/// where memory is short, the chip throttles or a gate has waited for its own time.
 const STEP_UP_DELAY_MS: u64 = 60_000;
-const BATTERY_STEP_UP_DELAY_MS: u64 = 20_000;
+const LASTING_STEP_UP_DELAY_MS: u64 = 20_000;
 const URGENT_STEP_UP_DELAY_MS: u64 = 3_000;
 /// The same where batch gets no time and another node takes it.
 const STALLED_STEP_UP_DELAY_MS: u64 = 3_000;
+/// Words from the reasons of the causes that last.
+const LASTING_CAUSES: [&str; 3] = ["battery", "low-power mode", "leaves no room while it is in use"];
 /// No Mac draws as much.
 const MAX_WATTS: f64 = 500.0;
 
@@ -56,7 +58,7 @@ impl World {
             let may_after = match () {
                 () if mentions(STALLED_REASON) => STALLED_STEP_UP_DELAY_MS,
                 () if mentions("memory") || mentions("thermal") => URGENT_STEP_UP_DELAY_MS,
-                () if mentions("battery") => BATTERY_STEP_UP_DELAY_MS,
+                () if LASTING_CAUSES.into_iter().any(mentions) => LASTING_STEP_UP_DELAY_MS,
                 () => STEP_UP_DELAY_MS,
             };
             let shed_level = shed.shedding.shed_level;
