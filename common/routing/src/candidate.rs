@@ -43,7 +43,7 @@ pub struct Candidate {
     pub is_shedding: bool,
     /// Index of its kind of machine in the class's fallback list.
     pub rank: usize,
-    /// Whether it is a rented Mac, and those directly follow the rack in that list.
+    /// Whether the node is rented, and the list names rented Macs directly after the rack.
     pub follows_rack: bool,
     /// Whether a person sits at it.
     pub is_personal: bool,

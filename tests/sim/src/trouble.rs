@@ -388,7 +388,7 @@ pub fn broken(world: &World) -> Vec<String> {
             Some(End::Failed { .. }) if client.class == Class::Batch && client.got > 0 => {
                 is_forbidden(&client.model)
             }
-            // Its own gates may close the undisturbed machine to new batch work.
+            // The undisturbed machine has gates too, which may close it to new batch work.
             Some(End::Failed { moves: 0 })
                 if client.class == Class::Batch && did_refuge_shed(client.last) =>
             {
