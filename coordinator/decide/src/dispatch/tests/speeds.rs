@@ -83,6 +83,14 @@ fn the_bound_counts_the_way_of_the_context() {
     let cases: &[Case<&[NodeId]>] = &[
         ("2 s on Wi-Fi", |scene| scene.leave_laptop(2000), &[SPARE, RENTED]),
         ("6 s on Wi-Fi", |scene| scene.leave_laptop(6000), &[RENTED]),
+        (
+            "and then an uplink",
+            |scene| {
+                scene.leave_laptop(2000);
+                scene.node(RENTED).report_age.line = pomona_common::Line::Wan;
+            },
+            &[SPARE],
+        ),
         ("a minute on Wi-Fi", |scene| scene.leave_laptop(64_000), &[]),
         (
             "no known source",
