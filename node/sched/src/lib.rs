@@ -34,7 +34,8 @@
 //! and slices are then half as long ([`Scheduler::overlaps_slices`]).
 //!
 //! **Shares.** While a tier runs, each less urgent one earns a share of that time: all of it for interactive tiers, and
-//! `step_share` for the others. It may save up four slices. The models of a tier get equal time.
+//! `step_share` for the others. Beside short decode steps of its model, a long prompt earns up to four times as much. A
+//! tier may save up four slices. The models of a tier get equal time.
 //!
 //! **Editors.** For 30 seconds after an editor request, the steps of unmarked requests run in slices too. Their decodes
 //! still join every step of editor requests on the same model. Editor requests go to the head of the queue, and have

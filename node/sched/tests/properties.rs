@@ -437,8 +437,9 @@ proptest! {
                 other => return Err(TestCaseError::fail(format!("{other:?}"))),
             }
         }
-        prop_assert!(slices <= answer, "{slices} slices between {answer} tokens");
-        prop_assert!(slices + 5 >= answer, "the long one stands still: {slices} slices beside {answer} tokens");
+        // The clock stands still, so all turns are equally long, and the long prompt gets four for each token.
+        prop_assert!(slices <= 4 * answer, "{slices} slices between {answer} tokens");
+        prop_assert!(slices + 10 >= 4 * answer, "the long one stands still: {slices} slices beside {answer} tokens");
     }
 
     /// A shorter prompt that arrives later overtakes one with much left.

@@ -145,9 +145,11 @@ fn a_list_gives_way_to_prompts_that_run_behind_an_agents_answer() {
 }
 
 #[test]
-fn an_editors_prompt_gets_most_of_the_time_beside_an_agents_short_steps() {
-    let agent = (Class::Interactive, true, "small", 1);
-    assert_shares(&[agent, (Class::Interactive, false, "small", ENDLESS)], &[20, 80]);
+fn a_prompt_gets_most_of_the_time_only_beside_short_steps_of_its_own_model() {
+    let fast_agent = (Class::Interactive, true, "small", 1);
+    assert_shares(&[fast_agent, (Class::Interactive, true, "small", ENDLESS)], &[20, 80]);
+    assert_shares(&[fast_agent, AGENTS_PROMPT], &[50, 50]);
+    assert_shares(&[AGENT, AGENTS_PROMPT], &[50, 50]);
 }
 
 #[test]
@@ -177,8 +179,8 @@ fn a_background_answer_does_not_wait_in_the_steps_of_a_long_prompt() {
 #[test]
 fn an_editor_goes_ahead_only_of_an_agents_prompt_on_another_model() {
     assert_shares(&[EDITOR, AGENTS_PROMPT], &[80, 20]);
-    assert_shares(&[EDITOR, (Class::Interactive, true, "small", ENDLESS)], &[50, 50]);
-    assert_shares(&[EDITOR, (Class::Interactive, false, "large", ENDLESS)], &[50, 50]);
+    assert_shares(&[EDITOR, (Class::Interactive, true, "small", ENDLESS)], &[20, 80]);
+    assert_shares(&[EDITOR, (Class::Interactive, false, "large", ENDLESS)], &[20, 80]);
     assert_shares(&[EDITOR, AGENT], &[50, 50]);
 }
 

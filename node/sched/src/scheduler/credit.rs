@@ -31,6 +31,8 @@ pub(super) struct Charge {
     pub(super) payers: [bool; Tier::COUNT],
     /// The percentage of the time that each tier earns.
     pub(super) shares: [u32; Tier::COUNT],
+    /// Bound on what a tier earns in a turn, unless the turn itself is longer.
+    pub(super) max_earned: Duration,
     pub(super) max_credit: Duration,
 }
 
@@ -80,7 +82,8 @@ impl Credits {
     fn book(&mut self, charge: &Charge, time: Duration) {
         for (index, credit) in self.nanos.iter_mut().enumerate() {
             let paid = if charge.payers[index] { time } else { Duration::ZERO };
-            *credit += nanos(time * charge.shares[index] / 100) - nanos(paid);
+            let earned = (time * charge.shares[index] / 100).min(time.max(charge.max_earned));
+            *credit += nanos(earned) - nanos(paid);
             *credit = nanos(charge.max_credit.max(MIN_TURN)).min(*credit);
         }
 

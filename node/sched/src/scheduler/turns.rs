@@ -24,12 +24,15 @@ use crate::tier::Tier;
 /// Maximum number of consecutive times that an interactive prefill may run ahead of a tier or model that is due.
 /// Running ahead shortens the time to first token.
 const FIRST_TOKENS_IN_A_ROW: u32 = 4;
-/// Share of the interactive tiers behind `top`, in percent: a prefill and the decodes beside it each get half of the time.
+/// Share of the interactive tiers behind `top`, in percent: the work of two models gets equal time.
 const INTERACTIVE_SHARE: u32 = 100;
 /// Share of work that gives way to an editor or a first token, which so keeps four fifths of its speed.
 const YIELDING_SHARE: u32 = 25;
-/// Share of an editor's long prompt beside agents' decodes, which gives it four fifths of the time too.
-const EDITOR_PROMPT_SHARE: u32 = 400;
+/// Share of a long prompt beside the decodes of its model, and of an editor's beside any. With half of the time beside a
+/// small model's short steps, first tokens miss their budgets (`sim day`).
+const PROMPT_SHARE: u32 = 400;
+/// A share above the whole turn gives at most so many time slices, so a slow model's answers keep half of the time.
+const MAX_EARNED_SLICES: u32 = 2;
 /// Time slices that a tier may save up: about two decode steps of a base chip, since a GPU has the second one queued.
 const MAX_SAVED_SLICES: u32 = 4;
 const MAX_SAVED_SLICES_BESIDE_EDITOR: u32 = 2;
@@ -152,7 +155,7 @@ fn share_in_turn(
             share(scheduler, tier).min(YIELDING_SHARE.max(scheduler.knobs.batch.step_share))
         }
         Tier::LongPrompts if is_editors_turn && are_agents_on_other_models() => YIELDING_SHARE,
-        _ if by_tier.of(tier).has_editor && !is_editors_turn => EDITOR_PROMPT_SHARE,
+        Tier::EditorPrompts | Tier::LongPrompts if !are_agents_on_other_models() => PROMPT_SHARE,
         _ => share(scheduler, tier),
     }
 }
@@ -297,6 +300,7 @@ fn charge(scheduler: &Scheduler, by_tier: &WorkByTier, turn: &Turn, claim: Claim
         is_top: claim.is_top(),
         payers,
         shares: Tier::ALL.map(share_of),
+        max_earned: MAX_EARNED_SLICES * scheduler.slice(),
         max_credit: saved_slices * scheduler.slice(),
     }
 }
