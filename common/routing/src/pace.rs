@@ -56,7 +56,8 @@ pub(crate) fn by_finishing_time<'a>(
 ) -> Vec<(&'a Candidate, &'static str)> {
     let field = Field::of(group, work);
     let fastest = work.fastest(group.iter().filter_map(|(candidate, _)| candidate.speed));
-    let margin = MIN_SAVING.max(saving_of_stages(group, work));
+    let has_rented = group.iter().any(|(candidate, _)| leaves_rack(candidate));
+    let margin = if has_rented { MIN_SAVING.max(saving_of_stages(group, work)) } else { Duration::ZERO };
     let timed = |&(candidate, warm): &Entrant<'a>| {
         let warm = if field.ignores_prefix(candidate) { 0 } else { warm };
         // However busy its node is, a long conversation would have to be prefilled elsewhere.

@@ -34,5 +34,6 @@ pub use cluster::{Cluster, NodeSnapshot};
 pub use in_flight::{InFlightRequests, RequestKind};
 pub use kv_source::KvSource;
 pub use not_loaded::not_loaded;
+pub(crate) use people::sequences_but_batch;
 pub use people::{PEOPLE_MEMORY, shows_people};
 pub use search::{Search, is_handover, waits_for_replica};

@@ -31,6 +31,7 @@ mod slots;
 mod speculation;
 mod stages;
 mod tier_work;
+mod time_shares;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,7 +10,7 @@ use pomona_common::EngineKnobs;
 use serde::Serialize;
 use serde_json::json;
 
-use pomona_sim::day::figures::Figures;
+use pomona_sim::day::figures::{Figures, ensure_unbroken};
 use pomona_sim::day::kept::{self, Kept};
 use pomona_sim::day::report::Report;
 use pomona_sim::day::traces::Hour;
@@ -242,17 +242,6 @@ fn run_days(arguments: &DayArguments) -> anyhow::Result<()> {
         json!({ "day": report.json(), "requests": hour.source, "ran": runs.len(), "skipped": skipped });
     println!("{figures}");
     ensure_unbroken(&runs)
-}
-
-fn ensure_unbroken(runs: &[Figures]) -> anyhow::Result<()> {
-    // Other routers promise nothing.
-    let mut ours = runs.iter().filter(|run| run.policy == Policy::Pomona);
-    match ours.find_map(|run| Some((run, run.first_broken.as_ref()?))) {
-        Some((run, broken)) => {
-            anyhow::bail!("seed {} at {} % load broke an invariant: {broken}", run.seed, run.load)
-        }
-        None => Ok(()),
-    }
 }
 
 /// What these days come to, or have come to before.

@@ -9,7 +9,7 @@ use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge, hold_back_la
 
 use super::cluster::{Cluster, NodeSnapshot};
 use super::in_flight::InFlightRequests;
-use super::people::slowdown_beside_people;
+use super::people::{sequences, sequences_but_batch, slowdown_beside_people};
 use crate::batch_slots::batch_slots;
 use crate::fallback::RequestScope;
 
@@ -169,14 +169,6 @@ fn taken_slots(request: &Request, engine: &EngineReport, in_flight: &InFlightReq
     // A burst of unmarked requests leaves the editors' slots free.
     let all = in_flight.estimate(request.class, sequences(engine, request.class));
     all.min(reported.max(unmarked_slots(engine)).saturating_add(in_flight.new_editors()))
-}
-
-fn sequences(engine: &EngineReport, class: Class) -> u32 {
-    engine.classes.get(&class).map_or(0, |report| report.running.saturating_add(report.waiting))
-}
-
-fn sequences_but_batch(engine: &EngineReport) -> u32 {
-    sequences(engine, Class::Interactive).saturating_add(sequences(engine, Class::Background))
 }
 
 /// Sequences other than batch, by the report or by this coordinator's newer count.

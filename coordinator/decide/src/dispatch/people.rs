@@ -12,8 +12,16 @@ const SLOWDOWN_PERCENT: u32 = 50;
 
 /// Whether a report has requests that go ahead of batch work.
 pub fn shows_people(report: &NodeReport) -> bool {
-    let mut classes = report.engine.iter().flat_map(|engine| &engine.classes);
-    classes.any(|(class, of_class)| *class != Class::Batch && (of_class.running > 0 || of_class.waiting > 0))
+    report.engine.as_ref().is_some_and(|engine| sequences_but_batch(engine) > 0)
+}
+
+/// The running and waiting sequences of a class.
+pub(super) fn sequences(engine: &EngineReport, class: Class) -> u32 {
+    engine.classes.get(&class).map_or(0, |report| report.running.saturating_add(report.waiting))
+}
+
+pub(crate) fn sequences_but_batch(engine: &EngineReport) -> u32 {
+    sequences(engine, Class::Interactive).saturating_add(sequences(engine, Class::Background))
 }
 
 pub(super) fn slowdown_beside_people(engine: &EngineReport) -> u32 {

@@ -7,7 +7,7 @@ use pomona_common::request::stage::{SharedPrefill, Stage};
 use pomona_common::{Class, Hints, Line, MachineRole, NodeId, Request, Task};
 
 use super::split::{MIN_SHARED_TOKENS, StageNode, StagePlan, StagePrompt, Unshared, plan_stages};
-use crate::dispatch::{Cluster, NodeSnapshot, Search};
+use crate::dispatch::{Cluster, NodeSnapshot, Search, sequences_but_batch};
 
 /// An engine keeps this part of its KV budget for short prompts.
 const SHORT_ROWS_DIVISOR: u64 = 16;
@@ -95,11 +95,7 @@ impl Cluster<'_> {
             };
             let replica = StageNode { node: node.id, speed: node.speed.unwrap_or_default() };
             // Batch work yields to a stage.
-            let classes = [Class::Interactive, Class::Background]
-                .into_iter()
-                .filter_map(|class| engine.classes.get(&class));
-            let reported: u64 =
-                classes.map(|class| u64::from(class.running) + u64::from(class.waiting)).sum();
+            let reported = sequences_but_batch(engine);
             // The decoder's report may still count the agent's previous turn.
             if node.id == decoder && reported <= 1 {
                 last = Some((replica, engine.knobs.kv_budget_bytes));

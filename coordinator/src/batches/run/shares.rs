@@ -97,12 +97,12 @@ impl Shares {
         let waiting = self.jobs.iter().filter(|(_, share)| share.is_waiting);
         let eligible = waiting.filter(|(_, share)| fits(share) || lacks_its_part(share));
         let (_, id, does_fit) =
-            eligible.filter_map(|(id, share)| Some((self.rank(share)?, *id, fits(share)))).min()?;
+            eligible.filter_map(|(id, share)| Some((self.rank(share, lines)?, *id, fits(share)))).min()?;
         does_fit.then_some(id)
     }
 
     /// Sort key of a job; `None` if its window or a limit is full.
-    fn rank(&self, share: &Share) -> Option<(u32, u64, u32, u64)> {
+    fn rank(&self, share: &Share, all_lines: u32) -> Option<(u32, u64, u32, u64)> {
         let demand = &share.demand;
         let of_owner = self.lines(|other| other.owner == demand.owner);
         let at_destination = self.lines(|other| other.destination == demand.destination);
@@ -110,7 +110,7 @@ impl Shares {
         let owner_start = owned.map(|other| other.last_start).max().unwrap_or(0);
         let has_room = at_destination < demand.window
             && of_owner < demand.owner_limit
-            && self.lines(|_| true) < demand.cluster_limit;
+            && all_lines < demand.cluster_limit;
         has_room.then_some((of_owner, owner_start, share.lines, share.last_start))
     }
 

@@ -17,6 +17,7 @@ use pomona_common::{Class, ModelName};
 
 use super::credit::{Charge, Credits};
 use super::tier_work::{TierWork, WorkByTier};
+use super::time_shares::{share, share_in_turn};
 use crate::scheduler::Scheduler;
 use crate::sequence::{Phase, Sequence, SequenceId};
 use crate::tier::Tier;
@@ -24,13 +25,6 @@ use crate::tier::Tier;
 /// Maximum number of consecutive times that an interactive prefill may run ahead of a tier or model that is due.
 /// Running ahead shortens the time to first token.
 const FIRST_TOKENS_IN_A_ROW: u32 = 4;
-/// Share of the interactive tiers behind `top`, in percent: the work of two models gets equal time.
-const INTERACTIVE_SHARE: u32 = 100;
-/// Share of work that gives way to an editor or a first token, which so keeps four fifths of its speed.
-const YIELDING_SHARE: u32 = 25;
-/// Share of a long prompt beside the decodes of its model, and of an editor's beside any. With half of the time beside a
-/// small model's short steps, first tokens miss their budgets (`sim day`).
-const PROMPT_SHARE: u32 = 400;
 /// A share above the whole turn gives at most so many time slices, so a slow model's answers keep half of the time.
 const MAX_EARNED_SLICES: u32 = 2;
 /// Time slices that a tier may save up: about two decode steps of a base chip, since a GPU has the second one queued.
@@ -118,45 +112,6 @@ impl NewStep {
             Phase::Prefill { .. } => tier == self.tier && !self.is_for_answers && !sequence.is_stalled(),
         };
         is_due && !scheduler.is_parked(id)
-    }
-}
-
-/// The percentage of the time of a more urgent tier that `tier` earns.
-fn share(scheduler: &Scheduler, tier: Tier) -> u32 {
-    let knobs = &scheduler.knobs;
-    match tier {
-        Tier::Interactive | Tier::Unmarked | Tier::EditorPrompts | Tier::LongPrompts => INTERACTIVE_SHARE,
-        Tier::Stage | Tier::Background => knobs.background.step_share,
-        Tier::Lists => knobs.background.step_share.max(knobs.batch.step_share),
-        Tier::Batch => knobs.batch.step_share,
-    }
-}
-
-/// The same for the work that is present, during a turn of `top` on a model.
-fn share_in_turn(
-    scheduler: &Scheduler,
-    by_tier: &WorkByTier,
-    (top, model): (Tier, Option<&ModelName>),
-    tier: Tier,
-) -> u32 {
-    let is_editors_turn = by_tier.of(top).has_editor;
-    // The first tokens of an interactive `top` go ahead in any case.
-    let is_urgent = |other: Tier| {
-        let work = by_tier.of(other);
-        work.has_editor || (work.owes_first_token && (other != top || other == Tier::Stage))
-    };
-    let are_agents_on_other_models = || {
-        let mut own = scheduler.running().map(|(_, one)| one).filter(|one| scheduler.tier(one) == tier);
-        own.all(|one| one.is_unmarked && Some(&one.model) != model)
-    };
-
-    match tier {
-        Tier::Lists if by_tier.tiers().any(|other| other <= Tier::Stage && is_urgent(other)) => {
-            share(scheduler, tier).min(YIELDING_SHARE.max(scheduler.knobs.batch.step_share))
-        }
-        Tier::LongPrompts if is_editors_turn && are_agents_on_other_models() => YIELDING_SHARE,
-        Tier::EditorPrompts | Tier::LongPrompts if !are_agents_on_other_models() => PROMPT_SHARE,
-        _ => share(scheduler, tier),
     }
 }
 

@@ -157,9 +157,39 @@ pub fn percentile(sorted: &[u64], share: f64) -> f64 {
     sorted.get(index.min(sorted.len().saturating_sub(1))).map_or(0.0, |value| *value as f64)
 }
 
+/// # Errors
+/// A day under Pomona has broken an invariant, which the error names.
+pub fn ensure_unbroken(runs: &[Figures]) -> anyhow::Result<()> {
+    // Other routers promise nothing.
+    let mut ours = runs.iter().filter(|run| run.policy == Policy::Pomona);
+    match ours.find_map(|run| Some((run, run.first_broken.as_ref()?))) {
+        Some((run, broken)) => {
+            anyhow::bail!("seed {} at {} % load broke an invariant: {broken}", run.seed, run.load)
+        }
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_broken_invariant_fails_the_run_unless_another_router_broke_it() {
+        let run = |policy, first_broken: Option<&str>| Figures {
+            policy,
+            seed: 7,
+            first_broken: first_broken.map(str::to_owned),
+            ..Figures::default()
+        };
+        let other = Policy::ALL.into_iter().find(|policy| *policy != Policy::Pomona).unwrap();
+        let mut runs = vec![run(Policy::Pomona, None), run(other, Some("a node swings"))];
+        assert!(ensure_unbroken(&runs).is_ok());
+
+        runs.push(run(Policy::Pomona, Some("an answer strays")));
+        let error = ensure_unbroken(&runs).unwrap_err().to_string();
+        assert!(error.starts_with("seed 7") && error.ends_with("an answer strays"), "{error}");
+    }
 
     #[test]
     fn budget_is_chip_baseline_plus_slo_margin() {
