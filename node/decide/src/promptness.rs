@@ -10,7 +10,7 @@ use pomona_common::protocol::engine::PromptStep;
 use pomona_common::{Accounting, Class, ModelName, NodeId, Request, Slo, limits};
 
 use pomona_routing::affinity::{Affinity, PrefixHashes};
-use pomona_routing::recent_samples::{MAX_RECENT_SAMPLES, RecentSamples};
+use pomona_routing::recent_samples::RecentSamples;
 
 /// Shorter prompts mostly show fixed costs and the wait for a running step, not the time per token.
 const LONG_PROMPT_TOKENS: u32 = 512;
@@ -19,6 +19,8 @@ const REMOTE_SAMPLE_TTL: Duration = Duration::from_secs(4 * 3600);
 /// Steps of a kind that are remembered, and how many of them are needed to tell the usual time.
 const MAX_STEP_SAMPLES: usize = 32;
 const MIN_STEP_SAMPLES: usize = 4;
+/// Steps that tell the slowdown of a known cause: a single one may have shared the engine.
+const MIN_STRAINED_STEPS: usize = 2;
 /// Time for which a measured slowdown counts; then the machine is tried again.
 const SLOWDOWN_TTL: Duration = Duration::from_secs(300);
 /// The same for builds: the next one costs about as much, but one in the afternoon may be another one.
@@ -62,10 +64,14 @@ impl Strain {
         alone.into_iter().filter(|_| is_both).collect()
     }
 
-    /// Number of steps needed for a verdict: one may have shared the engine, and without a known cause a few prove
-    /// nothing.
-    fn least(self) -> usize {
-        if self == Self::default() { MAX_RECENT_SAMPLES } else { 2 }
+    /// The slowdown that the latest steps show. Without a known cause all of them have to be slow: among thousands of
+    /// steps, other work delays three of four by chance.
+    fn slowdown(self, steps: &RecentSamples, now: Duration) -> Option<f64> {
+        if self == Self::default() {
+            steps.smallest_of_all(self.lasts(), now)
+        } else {
+            steps.middle(MIN_STRAINED_STEPS, self.lasts(), now)
+        }
     }
 
     /// How long a slowdown counts: the next build costs the same, but a warm chip may not throttle yet, or no more.
@@ -104,7 +110,7 @@ impl LocalTimings {
 
     /// Slowdown factor under a strain. If only one of two causes is known, it is at least that one's.
     fn slower(&self, strain: Strain, now: Duration) -> Option<f64> {
-        let of = |strain: Strain| self.slower.get(&strain)?.middle(strain.least(), strain.lasts(), now);
+        let of = |strain: Strain| strain.slowdown(self.slower.get(&strain)?, now);
         let parts = strain.parts().into_iter().filter_map(of);
         of(strain).or_else(|| parts.max_by(f64::total_cmp))
     }

@@ -117,6 +117,15 @@ fn an_unexplained_slowdown_expires_soon() {
 }
 
 #[test]
+fn three_slow_steps_of_four_without_a_cause_send_no_prompt_away() {
+    let mut promptness = usual();
+    for ms in [1.72, 1.03, 1.58, 1.78] {
+        steps(&mut promptness, 1, ms, CALM, at(10));
+    }
+    assert!(!is_late(&mut promptness, 10_000, CALM, at(11)));
+}
+
+#[test]
 fn combined_strains_are_at_least_as_slow_as_one() {
     let mut promptness = usual();
     steps(&mut promptness, 2, 1.5, WARM, at(10));
