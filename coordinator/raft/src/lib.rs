@@ -9,7 +9,8 @@
 //!   coordinator has then forgotten what it acknowledged since, and neither votes nor leads until it has the others'
 //!   state.
 //! - A command that some coordinator cannot read yet is refused, with that coordinator's number.
-//! - Coordinators may be 250 ms apart. Elections begin 650 ms after the last heartbeat (`timing`).
+//! - Coordinators may be 250 ms apart. Elections begin 650 ms after the last heartbeat (`timing`), if a majority
+//!   hears no leader (`pre_vote`).
 //! - A commit writes its entries, and only every few thousand commits the whole state (`journal`).
 //! - A replica whose disk fails keeps the leader's state in memory, and reopens its databases later (`stopped`).
 //! - Coordinators tell each other whether they wait, and compare digests of their keys, grants and members (`health`).
@@ -26,6 +27,7 @@ mod log_store;
 mod members;
 mod network;
 mod position;
+mod pre_vote;
 mod published;
 mod recover;
 mod replica;

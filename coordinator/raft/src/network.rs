@@ -43,6 +43,8 @@ pub enum RpcKind {
     Instance,
     /// Whether a coordinator waits to catch up, and the digests of its latest states. Since 0.9.0.
     Health,
+    /// Whether a coordinator would vote for the caller now. Since 0.10.0.
+    PreVote,
 }
 
 /// Why a call has no answer.
@@ -54,6 +56,9 @@ pub enum CallError {
     /// The coordinator may have received the call.
     #[error("coordinator did not answer")]
     Unanswered(#[source] io::Error),
+    /// The coordinator is there, and has ended the call without an answer, as for a kind that it does not know.
+    #[error("coordinator did not answer")]
+    Rejected(#[source] io::Error),
 }
 
 /// Sends calls to other coordinators and returns their answers. Must set a deadline.

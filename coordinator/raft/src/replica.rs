@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::error::RaftError;
 use crate::log_store::LogStore;
 use crate::network::{Caller, Network, RpcKind, Transport};
+use crate::pre_vote::PreVote;
 use crate::published::Published;
 use crate::state_machine::{self, StateMachine};
 use crate::storage::{LOG_FILE, STATE_FILE, Storage};
@@ -63,6 +64,13 @@ pub(crate) struct Running {
     raft: Raft<TypeConfig>,
     /// `None` after a failed reopening.
     pub(crate) storage: Option<Storage>,
+}
+
+impl Running {
+    /// `None` if the log cannot be read.
+    fn log_end(&self) -> Option<PreVote> {
+        self.storage.as_ref()?.log.last().ok()
+    }
 }
 
 #[derive(Clone)]
@@ -154,8 +162,10 @@ impl Replica {
     }
 
     async fn start_timers(&self) {
+        let running = self.running.subscribe();
         self.timers.lock().await.spawn(timing::run(
             self.raft(),
+            move || running.borrow().log_end(),
             self.config.id,
             self.caller.clone(),
             self.is_catching_up.subscribe(),
@@ -279,6 +289,11 @@ impl Replica {
             RpcKind::Instance => encode(&self.instance),
             RpcKind::LogStatus => self.serve_log_status(),
             RpcKind::Health => self.serve_health(),
+            RpcKind::PreVote => {
+                let last_log_id = decode(body).map_err(RaftError::Message)?;
+                let own_log = self.running.borrow().log_end();
+                encode(&timing::would_vote(&self.raft(), own_log, last_log_id).await)
+            }
             RpcKind::FullState => self.serve_full_state().await,
         };
         answer.map_err(RaftError::Message)
@@ -362,7 +377,7 @@ async fn start_raft(
     if is_catching_up || has_peers {
         log.step_down(config.id).map_err(|source| config.cannot_open(source))?;
     }
-    let settings = timing::config(!is_catching_up).validate().map_err(|error| stopped(&error))?;
+    let settings = timing::config().validate().map_err(|error| stopped(&error))?;
     let network = Network::new(caller.clone());
     let log = log.following(applying.durable_index());
     let raft = Raft::new(config.id, Arc::new(settings), network, log, applying).await;

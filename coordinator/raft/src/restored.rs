@@ -64,7 +64,6 @@ impl Replica {
                 let settled = self.storage().and_then(|storage| storage.log.settle());
                 settled.map_err(|source| self.config.cannot_open(source))?;
                 self.is_catching_up.send_replace(false);
-                self.raft().runtime_config().elect(true);
                 return Ok(());
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;

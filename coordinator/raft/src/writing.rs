@@ -193,7 +193,9 @@ impl Replica {
         match self.caller.call(leader, kind, body.to_vec()).await {
             Ok(answer) => decode(&answer).unwrap_or_else(|error| LeaderReply::Failed(error.to_string())),
             Err(CallError::NotConnected) => LeaderReply::NotLeader,
-            Err(CallError::Unanswered(error)) => LeaderReply::Failed(error.to_string()),
+            Err(CallError::Unanswered(error) | CallError::Rejected(error)) => {
+                LeaderReply::Failed(error.to_string())
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 
 mod disk;
 mod disk_full;
+mod elections;
 mod far_apart;
 mod many_writers;
 mod restored;

@@ -397,9 +397,13 @@ impl Transport for Peers {
 
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let session = self.session(peer).ok_or(CallError::NotConnected)?;
-        raft_link::call(&session, raft_link::code(kind), &body)
-            .await
-            .map_err(|error| CallError::Unanswered(io::Error::other(error)))
+        raft_link::call(&session, raft_link::code(kind), &body).await.map_err(|error| {
+            if session.is_open() && !matches!(error, LinkError::Deadline(_)) {
+                CallError::Rejected(io::Error::other(error))
+            } else {
+                CallError::Unanswered(io::Error::other(error))
+            }
+        })
     }
 }
 

@@ -271,6 +271,7 @@ fn kind(byte: u8) -> Option<RpcKind> {
         RpcKind::FullState,
         RpcKind::Instance,
         RpcKind::Health,
+        RpcKind::PreVote,
     ]
     .into_iter()
     .find(|kind| code(*kind) == byte)
@@ -287,5 +288,6 @@ pub(crate) const fn code(kind: RpcKind) -> u8 {
         RpcKind::FullState => 7,
         RpcKind::Instance => 8,
         RpcKind::Health => 9,
+        RpcKind::PreVote => 10,
     }
 }
