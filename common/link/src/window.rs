@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
@@ -31,15 +31,22 @@ pub(crate) struct Windows(Arc<CubicConfig>);
 impl ControllerFactory for Windows {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let inner = self.0.clone().build(now, current_mtu);
-        Box::new(Window { inner, limit: QueueLimit::default(), handle: Arc::default() })
+        Box::new(Window { inner, limit: None, handle: Arc::default() })
     }
 }
 
 struct Window {
     inner: Box<dyn Controller>,
-    limit: QueueLimit,
+    /// `None` until its owner asks for it.
+    limit: Option<QueueLimit>,
     /// Shared by the copies that a connection hands out.
     handle: Arc<WindowHandle>,
+}
+
+impl Window {
+    fn limit_bytes(&self) -> u64 {
+        self.limit.as_ref().map_or(u64::MAX, QueueLimit::bytes)
+    }
 }
 
 impl Controller for Window {
@@ -52,11 +59,14 @@ impl Controller for Window {
             self.handle.backlog_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         if self.handle.limits_queue.load(Ordering::Relaxed) {
-            self.limit.note_ack(now, bytes, RoundTrips { shortest: rtt.min(), smoothed: rtt.get() });
+            let wall = Duration::from_millis(pomona_clocks::wall_ms());
+            let round_trips = RoundTrips { latest: now.saturating_duration_since(sent), smoothed: rtt.get() };
+            let limit = self.limit.get_or_insert_with(|| QueueLimit::new(rtt.min(), wall));
+            limit.note_ack(now, wall, bytes, round_trips);
         }
 
         // A window that grew beyond the limit would no longer shrink the rate after a loss.
-        let is_limited = self.limit.bytes() < self.inner.window();
+        let is_limited = self.limit_bytes() < self.inner.window();
         self.inner.on_ack(now, sent, bytes, app_limited || is_limited, rtt);
     }
 
@@ -77,7 +87,7 @@ impl Controller for Window {
             // quinn does not pace windows above 4 GiB either.
             return u64::MAX;
         }
-        self.inner.window().min(self.limit.bytes())
+        self.inner.window().min(self.limit_bytes())
     }
 
     fn metrics(&self) -> ControllerMetrics {
