@@ -42,6 +42,7 @@ use pomona_store::{
 use pomona_text::{ModelText, TemplateError};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::download::Opened;
 pub use self::download::RANGE_BYTES;
 use self::download::{Downloads, length};
 pub use self::hub::{Hub, Snapshot};

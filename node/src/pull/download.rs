@@ -52,6 +52,16 @@ pub(super) struct Downloads {
     pub(super) range_bytes: u64,
 }
 
+/// A server's answer to the request for a file from some offset on.
+pub(crate) enum Opened<R> {
+    /// `start` is that offset, or 0 at a server without ranges.
+    Body { start: u64, body: R },
+    /// The server asks for this pause.
+    Busy(Duration),
+    /// The server lacks the file, or refuses it.
+    Refused,
+}
+
 enum AttemptError {
     Transient {
         problem: String,
@@ -149,16 +159,23 @@ impl Downloads {
         })
     }
 
-    /// A file's bytes from `from` or from its start, and which of both; `None` if the server refuses them.
-    pub(super) fn open(&self, url: &str, from: u64) -> Result<Option<(u64, impl Read + use<>)>, PullError> {
-        let response =
-            self.with_retries(url, || self.request(url, &[("range", &range_header(from, None))]))?;
+    /// Opens a file at `from`. The wait that a server asks for is the caller's, who has other sources.
+    pub(super) fn open(&self, url: &str, from: u64) -> Result<Opened<impl Read + use<>>, PullError> {
+        let attempt = || match self.request(url, &[("range", &range_header(from, None))]) {
+            Err(AttemptError::Transient { requested_delay: Some(delay), .. }) => Ok(Err(delay)),
+            outcome => outcome.map(Ok),
+        };
+        let response = match self.with_retries(url, attempt)? {
+            Ok(response) => response,
+            Err(delay) => return Ok(Opened::Busy(delay)),
+        };
+
         let start = match response.status().as_u16() {
             200 => 0,
             206 if !is_misplaced(&response, from) => from,
-            _ => return Ok(None),
+            _ => return Ok(Opened::Refused),
         };
-        Ok(Some((start, response.into_body().into_reader())))
+        Ok(Opened::Body { start, body: response.into_body().into_reader() })
     }
 
     pub(super) fn refusal(&self, url: &str, status: u16) -> PullError {

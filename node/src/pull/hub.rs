@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use super::checksum::{self, Checksum};
-use super::download::{Downloads, RemoteFile, header};
+use super::download::{Downloads, Opened, RemoteFile, header};
 use super::gguf_choice::is_gguf;
 use super::source::{HubSource, is_path};
 use super::{PullError, Retries, adapter, is_plain, is_safetensors, json, stored_name, tower};
@@ -191,14 +191,13 @@ impl Hub {
         Self::from_environment(&|name| endpoint.filter(|_| name == "HF_ENDPOINT").map(str::to_owned))
     }
 
-    /// Opens a file for reading from an offset, and gives up soon. Returns the offset at which the body begins, which is
-    /// 0 at a server without ranges, or `None` if the hub lacks the file or refuses it.
+    /// Opens a file for reading from an offset, and gives up soon.
     pub(crate) fn open_file(
         &self,
         segments: &[String],
         from: u64,
         cancel: CancellationToken,
-    ) -> Result<Option<(u64, impl Read + use<>)>, PullError> {
+    ) -> Result<Opened<impl Read + use<>>, PullError> {
         let url = self.url(segments.iter().map(String::as_str))?;
         let mut downloads = Downloads::new(self.token.clone(), GATED, Retries::BRIEF);
         downloads.cancel = cancel;

@@ -46,6 +46,10 @@ impl Assembly {
         self.missing.lock().pieces.clone()
     }
 
+    pub(super) fn lacks(&self, piece: Piece) -> bool {
+        self.missing.lock().pieces.contains(&piece)
+    }
+
     pub(super) fn missing_bytes(&self) -> u64 {
         self.missing.lock().bytes
     }

@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pomona_common::protocol::hub_origin::HubOrigin;
 use pomona_common::protocol::weights::{CopySource, Manifest};
@@ -51,10 +52,9 @@ impl Fetch<'_> {
         let assembly = self.open(manifest).await?;
         let missing_before = assembly.missing_bytes();
 
-        if let (Some(hub), Some(origin)) = (self.hub, &origin) {
-            self.unless_stopped(self.take_from_hub(hub, origin, &assembly)).await??;
-        }
-        if let Some(fault) = self.unless_stopped(self.take_from_nodes(sources, sessions, &assembly)).await?? {
+        if let Some(fault) =
+            self.unless_stopped(self.take(sources, sessions, origin.as_ref(), &assembly)).await??
+        {
             let has_advanced = assembly.missing_bytes() < missing_before;
             let error = if has_advanced { FetchError::Broken } else { FetchError::NoSource };
             return Err(error(name.to_string(), fault));
@@ -95,26 +95,58 @@ impl Fetch<'_> {
         }
     }
 
+    /// Takes the missing chunks from the hub, and what it does not send from the nodes. Returns why some are still missing.
+    async fn take(
+        &self,
+        sources: &WeightSources,
+        sessions: Vec<Session>,
+        origin: Option<&HubOrigin>,
+        assembly: &Arc<Assembly>,
+    ) -> io::Result<Option<SourceFault>> {
+        let from_nodes = self.take_from_nodes(sources, sessions, assembly);
+        let Some((hub, origin)) = self.hub.zip(origin) else {
+            return from_nodes.await;
+        };
+
+        assembly.announce(CopySource::Hub);
+        let mut download = HubDownload::new(hub, origin, assembly, self.pace);
+        let mut delay = self.take_from_hub(&mut download, assembly).await?;
+
+        let from_hub_again = async {
+            while let Some(pause) = delay {
+                tokio::time::sleep(pause).await;
+                delay = self.take_from_hub(&mut download, assembly).await?;
+            }
+            if assembly.missing_bytes() > 0 {
+                std::future::pending::<()>().await;
+            }
+            Ok(None)
+        };
+        tokio::select! {
+            fault = from_nodes => fault,
+            whole = from_hub_again => whole,
+        }
+    }
+
+    /// Returns the time after which the hub is worth asking again.
     async fn take_from_hub(
         &self,
-        hub: &Arc<Hub>,
-        origin: &HubOrigin,
-        assembly: &Arc<Assembly>,
-    ) -> io::Result<()> {
-        assembly.announce(CopySource::Hub);
+        download: &mut HubDownload<'_>,
+        assembly: &Assembly,
+    ) -> io::Result<Option<Duration>> {
         let before = assembly.missing_bytes();
-        let why = HubDownload { hub, origin, assembly, pace: self.pace }.run().await?;
+        let pause = download.run().await?;
 
         let (model, left) = (&self.record.name, assembly.missing_bytes());
         let has_failed = left > assembly.partial.manifest().bytes() / 2;
-        if has_failed || why.is_some() {
-            let why = why.as_deref().unwrap_or("it refuses the files, or has other ones");
-            tracing::warn!(%model, bytes = before - left, left, why, "the hub does not serve the whole model, so the cluster sends the rest");
+        if has_failed || pause.is_some() {
+            let why = pause.as_ref().map_or("it refuses the files, or has other ones", |pause| &pause.why);
+            tracing::warn!(%model, bytes = before - left, left, why, lasting = true, "the hub does not serve the whole model, so the cluster sends the rest");
         } else {
             tracing::info!(%model, bytes = before - left, left, "took the model from the hub");
         }
         (self.observer)(FetchEvent::HubEnded { has_failed });
-        Ok(())
+        Ok(pause.map(|pause| pause.delay))
     }
 
     /// Returns why chunks are still missing.

@@ -71,6 +71,12 @@ impl Transfer {
     async fn take_from(self: Arc<Self>, session: Session) -> io::Result<Option<SourceFault>> {
         let mut buffer = Vec::new();
         while let Some(piece) = self.next_piece().await {
+            // The hub may have sent it meanwhile.
+            if !self.assembly.lacks(piece) {
+                self.work.lock().arrived();
+                continue;
+            }
+
             if let Err(error) = self.receive(&session, piece, &mut buffer).await {
                 self.work.lock().failed(piece);
                 let _ = tokio::time::timeout(SESSION_END_DELAY, session.ended()).await;
