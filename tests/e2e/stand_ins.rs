@@ -18,6 +18,8 @@ const SERVED: &str = "served";
 /// Stands for an input that a server cannot take: llama-server answers 500 to an image for a text model.
 const BAD_WORD: &str = "quince";
 
+const SHARED_TOKENS: usize = 4096;
+
 /// A server of one model.
 #[derive(Default)]
 struct StandIn {
@@ -43,6 +45,10 @@ struct StandIn {
     is_broken: AtomicBool,
     /// Requests that got 500.
     failed: AtomicU64,
+    /// Whether it has llama-server's four slots in one context, in which a letter is a token.
+    shares_context: bool,
+    /// The letters of the requests in that context, and the number of its overflows, at which they all fail.
+    context: Mutex<(usize, u64)>,
 }
 
 impl StandIn {
@@ -70,28 +76,10 @@ impl StandIn {
     }
 
     fn answer(&self, socket: TcpStream) -> std::io::Result<()> {
-        let mut reader = BufReader::new(socket.try_clone()?);
-        let mut first = String::new();
-        reader.read_line(&mut first)?;
-        let (mut length, mut shown) = (0, None);
-        loop {
-            let mut line = String::new();
-            reader.read_line(&mut line)?;
-            let line = line.trim().to_ascii_lowercase();
-            if let Some(value) = line.strip_prefix("authorization: bearer ") {
-                shown = Some(value.to_owned());
-            }
-            if line.is_empty() {
-                break;
-            }
-            if let Some(value) = line.strip_prefix("content-length:") {
-                length = value.trim().parse().unwrap_or(0);
-            }
-        }
-        let mut body = vec![0; length];
-        reader.read_exact(&mut body)?;
-        let is_failing =
-            self.is_broken.load(Ordering::SeqCst) || String::from_utf8_lossy(&body).contains(BAD_WORD);
+        let (first, shown, body) = read_request(&socket)?;
+        let is_failing = self.is_broken.load(Ordering::SeqCst)
+            || String::from_utf8_lossy(&body).contains(BAD_WORD)
+            || (self.shares_context && self.overflows_during_prefill(body.len()));
 
         match first.split(' ').nth(1) {
             Some("/v1/chat/completions" | "/v1/embeddings") if is_failing => {
@@ -109,6 +97,10 @@ impl StandIn {
                 let listed = if self.is_macmlx { *self.loaded.lock().unwrap() } else { Some(UPSTREAM_MODEL) };
                 let data = Vec::from_iter(listed.map(|id| json!({ "id": id })));
                 document(&socket, 200, &json!({"object": "list", "data": data}))
+            }
+            Some("/props") if self.shares_context => {
+                let settings = json!({ "n_ctx": SHARED_TOKENS });
+                document(&socket, 200, &json!({ "total_slots": 4, "default_generation_settings": settings }))
             }
             Some("/x/status") if self.is_macmlx => {
                 let loaded = *self.loaded.lock().unwrap();
@@ -141,6 +133,21 @@ impl StandIn {
         }
     }
 
+    fn overflows_during_prefill(&self, letters: usize) -> bool {
+        let before = {
+            let (used, overflows) = &mut *self.context.lock().unwrap();
+            let before = *overflows;
+            *used += letters;
+            *overflows += u64::from(*used > SHARED_TOKENS);
+            before
+        };
+        std::thread::sleep(Duration::from_micros(100 * letters as u64));
+
+        let (used, overflows) = &mut *self.context.lock().unwrap();
+        *used -= letters;
+        *overflows > before
+    }
+
     /// The keys that mlx-batch-server documents.
     fn stats(&self) -> Value {
         let counts = json!({
@@ -156,6 +163,31 @@ impl StandIn {
             "coverage": {},
         })
     }
+}
+
+/// The first line, the bearer token and the body.
+fn read_request(socket: &TcpStream) -> std::io::Result<(String, Option<String>, Vec<u8>)> {
+    let mut reader = BufReader::new(socket.try_clone()?);
+    let mut first = String::new();
+    reader.read_line(&mut first)?;
+    let (mut length, mut shown) = (0, None);
+    loop {
+        let mut line = String::new();
+        reader.read_line(&mut line)?;
+        let line = line.trim().to_ascii_lowercase();
+        if let Some(value) = line.strip_prefix("authorization: bearer ") {
+            shown = Some(value.to_owned());
+        }
+        if line.is_empty() {
+            break;
+        }
+        if let Some(value) = line.strip_prefix("content-length:") {
+            length = value.trim().parse().unwrap_or(0);
+        }
+    }
+    let mut body = vec![0; length];
+    reader.read_exact(&mut body)?;
+    Ok((first, shown, body))
 }
 
 /// Ollama with a context of 4,096 tokens, of one word each.
@@ -425,4 +457,29 @@ fn a_line_fails_only_if_the_server_answers_other_requests() {
     assert_eq!(batch["request_counts"], json!({ "total": 2, "completed": 1, "failed": 1 }));
     let failed = client.lines(&batch["error_file_id"]).remove(0);
     assert!(failed["custom_id"] == "request-1" && failed.to_string().contains("HTTP 500"), "{failed}");
+}
+
+#[test]
+fn good_requests_do_not_abort_each_other_in_a_shared_context() {
+    let server = StandIn::listen(StandIn { shares_context: true, ..StandIn::default() });
+    let home = Cluster::start("echo:1");
+    let adoption = home.json(&["engine", "adopt", &server.url(), "--name", SERVED]);
+    assert_eq!(adoption["adopted"]["shared_context"], SHARED_TOKENS);
+    eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
+
+    // Each prompt is four times as long as its estimate, so only a retry alone can answer it.
+    let chat = |text: String| json!({ "model": SERVED, "max_tokens": 1, "messages": [{ "role": "user", "content": text }] });
+    let long = |number: usize| chat(format!("{number} {}", "y".repeat(2500)));
+    std::thread::scope(|scope| {
+        for number in 0..3 {
+            let (port, body) = (home.node, long(number));
+            scope.spawn(move || assert_eq!(post_to(port, CHAT, &body).0, 200));
+        }
+    });
+
+    let client = Client { port: home.coordinator, key: "none" };
+    let lines = (0..6).map(|number| if number == 2 { chat(BAD_WORD.to_owned()) } else { long(10 + number) });
+    let batch = client.wait_for(&client.submit(&input(lines)), has_ended);
+    assert_eq!(batch["request_counts"], json!({ "total": 6, "completed": 5, "failed": 1 }));
+    assert_eq!(client.lines(&batch["error_file_id"])[0]["custom_id"], "request-2");
 }

@@ -67,6 +67,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
                 key_file,
                 is_ollama: server.capacity.is_ollama,
                 fill: server.fill,
+                shared_context: Some(limits.shared_context),
             };
             let mut record = adopt(&node, &adopted, &server.name)?;
             if json {
@@ -181,7 +182,12 @@ fn describe_limits(limits: &Limits, is_ollama: bool) -> String {
         _ if is_ollama => "For a longer context, start Ollama with OLLAMA_CONTEXT_LENGTH and adopt it again.",
         _ => "After changing these at the server, adopt it again.",
     };
-    format!("Context: {} tokens. Slots: {}. {advice}", limits.context, limits.slots)
+    let sharing = if limits.shared_context > 0 && limits.slots > 1 {
+        " The slots share that context; if each has its own, repeat this command with --slots."
+    } else {
+        ""
+    };
+    format!("Context: {} tokens. Slots: {}. {advice}{sharing}", limits.context, limits.slots)
 }
 
 /// Fails unless the server leaves the system enough memory.
@@ -301,7 +307,7 @@ mod tests {
             ("server", true, "OLLAMA_CONTEXT_LENGTH"),
             ("server", false, "at the server"),
         ] {
-            let limits = Limits { context: 8192, context_from, slots: 2 };
+            let limits = Limits { context: 8192, context_from, slots: 2, shared_context: 0 };
             let text = describe_limits(&limits, is_ollama);
             assert!(text.contains(expected), "{text}");
         }

@@ -55,6 +55,9 @@ pub struct Adopted {
     pub is_ollama: bool,
     #[serde(default)]
     pub fill: FillSupport,
+    /// Tokens that all slots have together, or 0 if each has its own. Records up to 0.9.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_context: Option<u32>,
 }
 
 /// The GPU, lent to a server.
@@ -72,6 +75,12 @@ impl Adopted {
             Err(error) => return Some(Err(error)),
         };
         Some(serde_json::from_str(&text).map_err(io::Error::from))
+    }
+
+    /// Tokens that its running requests must fit into together. An older record names llama-server by its `fill`.
+    pub fn context_of_all_slots(&self) -> Option<u32> {
+        let of_older_record = (self.fill == FillSupport::Infill).then_some(self.context);
+        self.shared_context.or(of_older_record).filter(|tokens| *tokens > 0)
     }
 
     /// Adds the model to the store. A running node notices within seconds.
@@ -232,7 +241,18 @@ mod tests {
             key_file: None,
             is_ollama: false,
             fill: FillSupport::Suffix,
+            shared_context: None,
         }
+    }
+
+    #[test]
+    fn an_older_record_of_llama_server_shares_its_context() {
+        let shared =
+            |fill, shared_context| Adopted { fill, shared_context, ..adopted("") }.context_of_all_slots();
+        assert_eq!(shared(FillSupport::Infill, None), Some(4096));
+        assert_eq!(shared(FillSupport::Infill, Some(0)), None);
+        assert_eq!(shared(FillSupport::Suffix, None), None);
+        assert_eq!(shared(FillSupport::Suffix, Some(8192)), Some(8192));
     }
 
     #[test]

@@ -110,6 +110,8 @@ pub(super) struct Limits {
     /// Origin of the context: `server`, `option` or `guess`.
     pub(super) context_from: &'static str,
     pub(super) slots: u32,
+    /// Tokens that all slots have together, or 0 if each has its own.
+    pub(super) shared_context: u32,
 }
 
 /// Options take precedence over the server's report, but cannot enlarge its context.
@@ -120,7 +122,11 @@ pub(super) fn limits(reported: Capacity, context: Option<u32>, slots: Option<u32
         (None, Some(real)) => (real, "server"),
         (None, None) => (DEFAULT_CONTEXT, "guess"),
     };
-    Limits { context, context_from, slots: slots.or(reported.slots).unwrap_or(DEFAULT_SLOTS).min(SLOTS_MAX) }
+
+    // No server says whether it was started with separate contexts, so only an operator can.
+    let shared_context = reported.context.filter(|_| reported.is_shared && slots.is_none()).unwrap_or(0);
+    let slots = slots.or(reported.slots).unwrap_or(DEFAULT_SLOTS).min(SLOTS_MAX);
+    Limits { context, context_from, slots, shared_context }
 }
 
 #[cfg(test)]
@@ -137,7 +143,7 @@ mod tests {
 
     #[test]
     fn options_override_the_server_but_never_exceed_its_context() {
-        let llama = Capacity { context: Some(2048), slots: Some(1), is_ollama: false };
+        let llama = Capacity { context: Some(2048), slots: Some(1), is_ollama: false, is_shared: true };
         for (reported, context, slots, expected) in [
             (llama, None, None, (2048, "server", 1)),
             (llama, Some(4096), None, (2048, "server", 1)),
@@ -148,5 +154,8 @@ mod tests {
             let limits = limits(reported, context, slots);
             assert_eq!((limits.context, limits.context_from, limits.slots), expected);
         }
+
+        assert_eq!(limits(llama, Some(1000), None).shared_context, 2048);
+        assert_eq!(limits(llama, None, Some(4)).shared_context, 0);
     }
 }

@@ -17,6 +17,9 @@ pub struct Capacity {
     pub slots: Option<u32>,
     /// Whether the server is Ollama, which drops old messages instead of refusing a long prompt.
     pub is_ollama: bool,
+    /// Whether the slots share that context by default, as in llama-server and LM Studio. When it is full, all running
+    /// answers abort (llama.cpp#16736).
+    pub is_shared: bool,
 }
 
 /// Path below the server's root, and the reader of its document, which returns `None` for another server's.
@@ -72,11 +75,15 @@ fn find<'a>(list: &'a Value, field: &str, model: &str) -> Option<&'a Value> {
 }
 
 fn with_context(context: &Value, slots: &Value) -> Option<Capacity> {
-    Some(Capacity { context: Some(count(context)?), slots: count(slots), is_ollama: false })
+    Some(Capacity { context: Some(count(context)?), slots: count(slots), ..Capacity::default() })
+}
+
+fn with_shared_context(context: &Value, slots: &Value) -> Option<Capacity> {
+    Some(Capacity { is_shared: true, ..with_context(context, slots)? })
 }
 
 fn of_llama_server(props: &Value, _model: &str) -> Option<Capacity> {
-    with_context(&props["default_generation_settings"]["n_ctx"], &props["total_slots"])
+    with_shared_context(&props["default_generation_settings"]["n_ctx"], &props["total_slots"])
 }
 
 /// Ollama does not report its slots.
@@ -85,17 +92,18 @@ fn of_ollama(running: &Value, model: &str) -> Option<Capacity> {
         context: count(&find(&running["models"], "name", model)?["context_length"]),
         slots: None,
         is_ollama: true,
+        is_shared: false,
     })
 }
 
 fn of_lm_studio(listed: &Value, model: &str) -> Option<Capacity> {
     let mut models = listed["models"].as_array()?.iter();
     let instance = models.find_map(|one| find(&one["loaded_instances"], "id", model))?;
-    with_context(&instance["config"]["context_length"], &instance["config"]["parallel"])
+    with_shared_context(&instance["config"]["context_length"], &instance["config"]["parallel"])
 }
 
 fn of_older_lm_studio(listed: &Value, model: &str) -> Option<Capacity> {
-    with_context(&find(&listed["data"], "id", model)?["loaded_context_length"], &Value::Null)
+    with_shared_context(&find(&listed["data"], "id", model)?["loaded_context_length"], &Value::Null)
 }
 
 /// vLLM's field, or llama-server's.
@@ -151,6 +159,7 @@ mod tests {
             let (_, read) = SOURCES.into_iter().find(|(of, _)| *of == path).unwrap();
             let read = read(&document, "m").unwrap();
             assert_eq!((read.context, read.slots, read.is_ollama), expected, "{path}");
+            assert_eq!(read.is_shared, !["/api/ps", "/v1/models"].contains(&path), "{path}");
         }
     }
 

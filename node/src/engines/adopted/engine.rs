@@ -6,6 +6,7 @@ mod blame;
 mod load;
 mod queue;
 mod reported;
+mod room;
 mod server;
 
 use std::collections::BTreeMap;
@@ -53,6 +54,8 @@ struct Running {
     job: Job,
     began: Instant,
     task: AbortHandle,
+    /// Whether its server has had another request meanwhile, also one of a direct client.
+    had_company: bool,
 }
 
 struct Adapter {
@@ -201,7 +204,7 @@ impl Adapter {
 
     async fn cancel(&mut self, sequence: u64) -> Result<(), WireError> {
         self.queue.remove(sequence);
-        let Some(Running { job, began, task }) = self.running.remove(&sequence) else {
+        let Some(Running { job, began, task, .. }) = self.running.remove(&sequence) else {
             return Ok(());
         };
         task.abort();
@@ -246,10 +249,11 @@ impl Adapter {
     }
 
     async fn take(&mut self, sequence: u64, request: Request, text: TextRequest) -> Result<(), WireError> {
-        if self.servers.get(&request.model).is_none_or(|server| !server.is_up) {
+        let server = self.servers.get(&request.model).filter(|server| server.is_up);
+        let Some(room) = server.map(|server| server.room_for(&text)) else {
             let failure = Failure::not_loaded(&request.model, "its server does not answer");
             return self.send_event(sequence, GenerationEvent::Failed(failure)).await;
-        }
+        };
 
         let slo = *self.slos.class(request.class);
         if self.queue.ahead_of(&request) >= slo.queue {
@@ -264,14 +268,15 @@ impl Adapter {
         }
 
         let wait = slo.queue_bound().wait;
-        self.queue.push(sequence, Job { wait, request, text, since: Instant::now(), first: None, texts: 0 });
+        self.queue
+            .push(sequence, Job { wait, request, text, room, since: Instant::now(), first: None, texts: 0 });
         self.send_event(sequence, GenerationEvent::Granted).await
     }
 
     /// Starts what has a slot, the most urgent class first.
     fn start_queued(&mut self) {
         loop {
-            let running: Vec<_> = self.running.values().map(|one| TakenSlot::of(&one.job.request)).collect();
+            let running: Vec<_> = self.running.values().map(|one| TakenSlot::of(&one.job)).collect();
             let servers = &self.servers;
             let slots = |model: &ModelName| servers.get(model).map(Server::slots).unwrap_or_default();
             let knobs = self.knobs.entered(self.pace, self.is_short);
@@ -284,8 +289,17 @@ impl Adapter {
                 continue;
             };
             let answer = server.answer(sequence, job.text.clone(), self.updates.clone());
-            let running = Running { task: self.tasks.spawn(answer), began: Instant::now(), job };
-            self.running.insert(sequence, running);
+            let (task, model) = (self.tasks.spawn(answer), job.request.model.clone());
+            self.running.insert(sequence, Running { task, began: Instant::now(), job, had_company: false });
+            self.note_company(&model);
+        }
+    }
+
+    fn note_company(&mut self, model: &ModelName) {
+        let others = self.servers.get(model).map_or(0, |server| server.others.count());
+        let is_shared = self.count(|request| request.model == *model) + others > 1;
+        for running in self.running.values_mut().filter(|running| running.job.request.model == *model) {
+            running.had_company |= is_shared;
         }
     }
 
@@ -318,6 +332,10 @@ impl Adapter {
                 if matches!(ended, Ended::Whole { .. }) {
                     self.class(class).finished += 1;
                 }
+                let ended = match self.servers.get_mut(&running.job.request.model) {
+                    Some(server) => server.judge(ended, &running.job, running.had_company),
+                    None => ended,
+                };
                 let gone = ended.is_gone();
                 let event = ended.event(&running.job, running.began, self.knobs.version);
                 self.send_event(sequence, event).await?;
@@ -332,6 +350,7 @@ impl Adapter {
                 if let Some(server) = self.servers.get_mut(&model) {
                     server.others.note(load, ours);
                 }
+                self.note_company(&model);
                 Ok(())
             }
         }

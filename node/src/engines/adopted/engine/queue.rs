@@ -1,11 +1,13 @@
 //! Queue of requests for a server's slots. Pure, apart from the times that jobs carry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pomona_common::policy::callers::displaced_entry;
 use pomona_common::{CallerId, Class, EngineKnobs, ModelName, Request, TextRequest};
 use tokio::time::Instant;
+
+use super::room::Room;
 
 /// With fewer slots, keeping one free would cost agents too much of a server.
 const MIN_SLOTS_FOR_EDITOR: u32 = 4;
@@ -13,6 +15,7 @@ const MIN_SLOTS_FOR_EDITOR: u32 = 4;
 pub(super) struct Job {
     pub(super) request: Request,
     pub(super) text: TextRequest,
+    pub(super) room: Room,
     pub(super) since: Instant,
     /// For how long it waits.
     pub(super) wait: Duration,
@@ -28,6 +31,8 @@ pub(super) struct Slots {
     pub(super) all: u32,
     /// Slots that its direct clients need.
     pub(super) others: u32,
+    /// Tokens that all slots have together, unless each has its own.
+    pub(super) shared_context: Option<u32>,
 }
 
 /// A request that a server is answering.
@@ -35,11 +40,13 @@ pub(super) struct TakenSlot {
     model: ModelName,
     class: Class,
     caller: CallerId,
+    room: Room,
 }
 
 impl TakenSlot {
-    pub(super) fn of(request: &Request) -> Self {
-        Self { model: request.model.clone(), class: request.class, caller: request.caller() }
+    pub(super) fn of(job: &Job) -> Self {
+        let (request, room) = (&job.request, job.room.after(job.texts));
+        Self { model: request.model.clone(), class: request.class, caller: request.caller(), room }
     }
 }
 
@@ -83,6 +90,7 @@ impl Queue {
     /// Takes the next request that has a free slot, given the knobs, the `running` requests and the `slots` of each
     /// model's server. A server cannot stop what it has begun, so batch leaves the last of several slots free, and
     /// those that its direct clients need. Only an editor takes the last of [`MIN_SLOTS_FOR_EDITOR`] or more.
+    /// A request that waits for room in its server's context is not overtaken, or it would wait for ever.
     pub(super) fn next(
         &mut self,
         knobs: &EngineKnobs,
@@ -94,6 +102,8 @@ impl Queue {
         if running.len() as u32 >= knobs.total_slots {
             return None;
         }
+
+        let mut full_models = BTreeSet::new();
         for class in Class::ALL {
             let of_class = knobs.class(class);
             let taken = count(&|one| one.class == class);
@@ -101,7 +111,7 @@ impl Queue {
                 continue;
             }
             let has_slot = |request: &Request| {
-                let Slots { all, others } = slots(&request.model);
+                let Slots { all, others, .. } = slots(&request.model);
                 let kept = match class {
                     Class::Batch => others + u32::from(all > 1),
                     _ if request.is_editors() => 0,
@@ -115,13 +125,45 @@ impl Queue {
             let ready = self.0.iter().filter(|(_, job)| job.request.class == class && has_slot(&job.request));
             let of_caller =
                 |request: &Request| count(&|one| one.class == class && one.caller == request.caller());
-            let next = ready.min_by_key(|(_, job)| (job.request.urgency(), of_caller(&job.request)));
-            if let Some(sequence) = next.map(|(sequence, _)| *sequence) {
-                return self.0.remove(&sequence).map(|job| (sequence, job));
+            let mut ready: Vec<_> = ready.collect();
+            ready.sort_by_cached_key(|(_, job)| (job.request.urgency(), of_caller(&job.request)));
+
+            for (&sequence, job) in ready {
+                let model = &job.request.model;
+                match fit(job, running, slots(model)) {
+                    Fit::Starts if !full_models.contains(model) => {
+                        return self.0.remove(&sequence).map(|job| (sequence, job));
+                    }
+                    Fit::Waits => full_models.extend([model.clone()]),
+                    Fit::Starts | Fit::StandsAside => {}
+                }
             }
         }
         None
     }
+}
+
+/// Whether a request that has a slot finds room on its server.
+enum Fit {
+    Starts,
+    Waits,
+    /// A line that has to run alone waits until people pause, and its job goes on meanwhile.
+    StandsAside,
+}
+
+fn fit(job: &Job, running: &[TakenSlot], slots: Slots) -> Fit {
+    let beside = running.iter().filter(|one| one.model == job.request.model);
+    let has_people = slots.others > 0 || beside.clone().any(|one| one.class != Class::Batch);
+    let rooms: Vec<Room> = beside.map(|one| one.room).collect();
+
+    let fits = match (job.request.class, slots.shared_context) {
+        (Class::Batch, _) if job.room == Room::Alone && has_people => return Fit::StandsAside,
+        // As with the slots, batch leaves one slot's part of the context to people.
+        (Class::Batch, all) => job.room.fits(&rooms, all.map(|all| all - all / slots.all.max(1))),
+        (_, None) => true,
+        (_, all) => job.room.fits(&rooms, all),
+    };
+    if fits { Fit::Starts } else { Fit::Waits }
 }
 
 #[cfg(test)]
@@ -137,6 +179,7 @@ mod tests {
         let request = Request { class, ..Request::new(model) };
         Some(Job {
             request,
+            room: Room::of(&text, 4096),
             text,
             since: Instant::now(),
             wait: Duration::from_secs(30),
@@ -148,14 +191,14 @@ mod tests {
     #[test]
     fn an_editor_starts_before_unmarked_requests_and_finds_a_slot_beside_them() {
         let (knobs, mut queue, mut running) = (EngineKnobs::default(), Queue::default(), Vec::new());
-        let slots = |_: &ModelName| Slots { all: 4, others: 0 };
+        let slots = |_: &ModelName| Slots { all: 4, ..Slots::default() };
         for sequence in 0..10 {
             let mut unmarked = job("a", Class::Interactive).unwrap();
             unmarked.request.class_reason = ClassReason::Default;
             queue.push(sequence, unmarked);
         }
         while let Some((_, job)) = queue.next(&knobs, &running, slots) {
-            running.push(TakenSlot::of(&job.request));
+            running.push(TakenSlot::of(&job));
         }
         assert_eq!(running.len(), 3);
 
@@ -182,9 +225,52 @@ mod tests {
         assert_eq!(queue.displace_for(&of_key(2).request), Some(4));
         queue.push(5, of_key(2));
 
-        let running = [TakenSlot::of(&of_key(1).request)];
-        let next = queue.next(&EngineKnobs::default(), &running, |_| Slots { all: 2, others: 0 });
+        let running = [TakenSlot::of(&of_key(1))];
+        let next = queue.next(&EngineKnobs::default(), &running, |_| Slots { all: 2, ..Slots::default() });
         assert_eq!(next.unwrap().0, 5);
+    }
+
+    #[test]
+    fn a_request_that_waits_for_room_is_overtaken_only_on_other_servers() {
+        let sized = |model, class, prompt| Job {
+            room: Room::Tokens { prompt, answer: 0 },
+            ..job(model, class).unwrap()
+        };
+        let slots = |_: &ModelName| Slots { all: 4, others: 0, shared_context: Some(1000) };
+        let (knobs, mut queue) = (EngineKnobs::default(), Queue::default());
+        queue.push(1, sized("a", Class::Interactive, 600));
+        queue.push(2, sized("a", Class::Interactive, 10));
+        queue.push(3, sized("a", Class::Batch, 10));
+        queue.push(4, sized("b", Class::Batch, 10));
+
+        let running = [TakenSlot::of(&sized("a", Class::Interactive, 600))];
+        let mut next = |running| queue.next(&knobs, running, slots).map(|(sequence, _)| sequence);
+        assert_eq!([next(&running[..]), next(&running[..]), next(&[])], [Some(4), None, Some(1)]);
+    }
+
+    #[test]
+    fn lines_leave_room_for_people_and_a_suspect_one_does_not_hold_up_its_job() {
+        let with = |class, room| Job { room, ..job("a", class).unwrap() };
+        let (line, editor) =
+            (Room::Tokens { prompt: 400, answer: 0 }, Room::Tokens { prompt: 250, answer: 0 });
+        let next = |waiting: Vec<Job>, running: Job, shared_context| {
+            let mut queue = Queue((0..).zip(waiting).collect());
+            let slots = |_: &ModelName| Slots { all: 4, others: 0, shared_context };
+            queue
+                .next(&EngineKnobs::default(), &[TakenSlot::of(&running)], slots)
+                .map(|(sequence, _)| sequence)
+        };
+
+        assert_eq!(next(vec![with(Class::Batch, line)], with(Class::Batch, line), Some(1000)), None);
+        assert_eq!(next(vec![with(Class::Interactive, line)], with(Class::Batch, line), Some(1000)), Some(0));
+
+        let suspect_first = || vec![with(Class::Batch, Room::Alone), with(Class::Batch, line)];
+        assert_eq!(next(suspect_first(), with(Class::Batch, line), None), None);
+        assert_eq!(next(suspect_first(), with(Class::Interactive, editor), None), Some(1));
+        assert_eq!(
+            next(vec![with(Class::Interactive, editor)], with(Class::Batch, Room::Alone), None),
+            Some(0)
+        );
     }
 
     proptest! {
@@ -202,7 +288,7 @@ mod tests {
             let knobs = EngineKnobs::default().shed(shedding);
             let of = |model: &ModelName| {
                 let (all, others) = slots[usize::from(model.as_str() == "org/b")];
-                Slots { all, others }
+                Slots { all, others, shared_context: None }
             };
             let (mut queue, mut running) = (Queue::default(), Vec::new());
             for (sequence, (model, class)) in jobs.iter().enumerate() {
@@ -216,12 +302,12 @@ mod tests {
                 let is_urgent = |class: &Class| *class < next.1 && !knobs.class(*class).is_paused();
                 let ahead: u32 = Class::ALL.into_iter().filter(is_urgent).map(waits).sum();
                 prop_assert_eq!(ahead, 0);
-                running.push(TakenSlot::of(&job.request));
+                running.push(TakenSlot::of(&job));
                 for name in names {
                     let its = running.iter().filter(|slot| slot.model.as_str() == name);
                     let batch = its.clone().filter(|slot| slot.class == Class::Batch).count() as u32;
                     let name: ModelName = name.parse().map_err(|_| TestCaseError::fail("a name"))?;
-                    let Slots { all, others } = of(&name);
+                    let Slots { all, others, .. } = of(&name);
                     prop_assert!(its.count() as u32 <= all);
                     let kept = others + u32::from(all > 1);
                     prop_assert!(batch <= all.saturating_sub(kept));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::failure::{ADOPTED_SERVER, InvalidCode};
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Accounting, Failure, FinishReason, ModelName, TextRequest, Usage};
+use pomona_common::{Accounting, Class, Failure, FinishReason, ModelName, TextRequest, Usage};
 use pomona_upstream::{Client, Piece, UpstreamError};
 use serde_json::{Map, Value};
 use tokio::sync::mpsc;
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::load::{Load, Others};
 use super::queue::{Job, Slots};
+use super::room::{Room, Suspects};
 use super::{ServerUpdate, blame};
 use crate::engines::adopted::{Adopted, fill, ollama, servers};
 
@@ -42,6 +43,7 @@ pub(super) struct Server {
     pub(super) others: Others,
     /// Texts that it has sent.
     pub(super) tokens: u64,
+    suspects: Suspects,
     /// The task that watches the server, until this is dropped.
     monitor: Option<AbortHandle>,
 }
@@ -65,6 +67,7 @@ impl Server {
             pid: None,
             others: Others::default(),
             tokens: 0,
+            suspects: Suspects::default(),
             monitor: None,
         })
     }
@@ -75,7 +78,32 @@ impl Server {
     }
 
     pub(super) fn slots(&self) -> Slots {
-        Slots { all: if self.is_up { self.adopted.slots } else { 0 }, others: self.others.count() }
+        Slots {
+            all: if self.is_up { self.adopted.slots } else { 0 },
+            others: self.others.count(),
+            shared_context: self.adopted.context_of_all_slots(),
+        }
+    }
+
+    pub(super) fn room_for(&self, text: &TextRequest) -> Room {
+        if self.suspects.contains(text) { Room::Alone } else { Room::of(text, self.adopted.context) }
+    }
+
+    /// Blames only a request that ran alone, and lets another one run alone when it returns. Where slots have their own
+    /// contexts, that is not worth a person's wait for an empty server.
+    pub(super) fn judge(&mut self, ended: Ended, job: &Job, had_company: bool) -> Ended {
+        let is_worth_retry = job.request.class == Class::Batch || self.slots().shared_context.is_some();
+        match ended {
+            Ended::FailedAlone(error) if had_company && is_worth_retry => {
+                self.suspects.add(&job.text);
+                Ended::Failed(error)
+            }
+            Ended::Whole { .. } => {
+                self.suspects.clear(&job.text);
+                ended
+            }
+            other => other,
+        }
     }
 
     /// Reports its state and its load until the receiver is gone.
