@@ -25,10 +25,10 @@ use crate::nodes::sessions::Sessions;
 
 /// Interval between rounds. A change starts one at once.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest wait of a new node for its coordinator to announce the machine's hardware.
+/// Longest wait of a node up to 0.9.0 for its coordinator to announce the machine's hardware.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs until `stop` is cancelled. On a follower it only waits.
+/// Runs until `stop` is cancelled. A follower only keeps the timers of gates and ladder, in case it comes to lead.
 pub(crate) async fn run(
     replica: Replica,
     sessions: Arc<Sessions>,
@@ -42,7 +42,7 @@ pub(crate) async fn run(
                 tracing::warn!(%error, lasting = true, "leader's round failed");
             }
         } else {
-            leading = LeaderState::new(choices);
+            leading.follow(&replica.known(), &sessions);
         }
         tokio::select! {
             () = sessions.changed.notified() => {}
@@ -52,7 +52,7 @@ pub(crate) async fn run(
     }
 }
 
-/// State that lasts while this coordinator leads.
+/// What the rounds remember.
 #[derive(Default)]
 struct LeaderState {
     usage: Usage,
@@ -64,6 +64,14 @@ struct LeaderState {
 impl LeaderState {
     fn new(choices: GateOptions) -> Self {
         Self { gates: GateWatch::new(choices), ..Self::default() }
+    }
+
+    /// Watches the nodes as a leader does, and drops the commands. The wait for absent nodes begins only with leadership.
+    fn follow(&mut self, state: &ClusterState, sessions: &Sessions) {
+        (self.usage, self.planning_delay) = Default::default();
+
+        let now = pomona_clocks::read().awake;
+        self.gates.follow(&mut self.ladder, state, signals(sessions), now, wall_s());
     }
 
     /// Commits the commands of gates or ladder.

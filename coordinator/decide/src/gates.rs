@@ -1,8 +1,8 @@
 //! Gates: thresholds of a node that act when they are passed, through the offload ladder and the planner.
 //!
-//! What they are is data ([`rules`]). The leader keeps a [`GateWatch`] for as long as it leads: what was
-//! measured, and since when it is too much. How far each gate has acted is replicated with the evidence
-//! ([`GateBook`]), so the next leader goes on from there and measures the times anew.
+//! What they are is data ([`rules`]). Every coordinator keeps a [`GateWatch`]: what was measured, and since when it is
+//! too much. Only the leader commits its transitions. How far each gate has acted is replicated with the evidence
+//! ([`GateBook`]), so the next leader goes on from there.
 //!
 //! A gate acts as stress of the ladder, up to its own level and at once, and in the planner, which moves or refuses a
 //! model. What cannot be measured neither trips nor clears a gate.
@@ -27,7 +27,7 @@ use times::SILENCE_TIMEOUT;
 use watched::{GateTracker, Observation};
 
 use crate::command::Command;
-use crate::ladder::NodeSignals;
+use crate::ladder::{Ladder, NodeSignals};
 pub use crate::records::gate_rules as rules;
 pub use crate::records::gates::{GateBook, NodeKills, Open, Sample, Subject, Ticket, Transition};
 use crate::state::ClusterState;
@@ -42,7 +42,7 @@ pub struct GateOptions {
     pub literal_swap: bool,
 }
 
-/// What the leader remembers.
+/// What a coordinator remembers.
 #[derive(Debug, Clone, Default)]
 pub struct GateWatch {
     choices: GateOptions,
@@ -85,6 +85,23 @@ impl GateWatch {
             kills(state, (*id, known, causes), now_s, &mut due);
         }
         due.into_iter().map(|transition| Command::PassGate(Box::new(transition))).collect()
+    }
+
+    /// A follower's round: keeps the timers of the gates and of the ladder running, and commits nothing.
+    pub fn follow(
+        &mut self,
+        ladder: &mut Ladder,
+        state: &ClusterState,
+        mut signals: BTreeMap<NodeId, NodeSignals>,
+        now: Duration,
+        now_s: u64,
+    ) {
+        self.steps(state, &signals, now, now_s);
+        // A follower that is cut off sees every node absent.
+        self.away.clear();
+
+        self.advise(state, &mut signals, now, now_s);
+        ladder.steps(state, &signals, now, now_s);
     }
 
     /// What the ladder needs to know of each node: why its answers are late, and which model makes room.

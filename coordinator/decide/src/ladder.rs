@@ -1,8 +1,8 @@
 //! The offload ladder: decides from a node's reports how much batch work it sheds. It climbs step by step, each with a
 //! reason, and comes back down once the node has been calm for long enough. Interactive work is not affected.
 //!
-//! The leader keeps in a [`Ladder`] since when nodes are stressed or calm. Their levels are replicated
-//! ([`Offload`](crate::Offload)), so the next leader continues from there and restarts the timers.
+//! Every coordinator keeps in a [`Ladder`] since when nodes are stressed or calm. Their levels are replicated
+//! ([`Offload`](crate::Offload)), so the next leader continues from there.
 //!
 //! - Every half second the leader gives each node at most one step, with its reason.
 //! - Batch that gets no time for three seconds moves at once, where others have room for all of it.
@@ -86,7 +86,7 @@ struct ShedTracker {
     calm: Sustained,
     /// Since when there is stress that counts only if it lasts.
     sustained: Sustained,
-    /// The current level and since when, as far as this leader knows.
+    /// The current level and since when, as far as this coordinator knows.
     level_since: Option<(ShedLevel, Duration)>,
     /// Since when its level pauses batch, likewise.
     stands: Sustained,
@@ -94,7 +94,7 @@ struct ShedTracker {
     still: Sustained,
     /// Since when it is short of memory.
     short: Sustained,
-    /// Whether the last step up moved stalled batch work. A new leader does not know, and steps down at the usual pace.
+    /// Whether the last step up moved stalled batch work. After a restart that is unknown, and the usual pace holds.
     moved_stalled: bool,
     /// When it was looked at last.
     looked: Duration,

@@ -241,10 +241,21 @@ impl Coordinator {
         effects.extend(self.updates());
         if !leads {
             self.planning_delay = PlanningDelay::default();
-            (self.gates, self.ladder) = Default::default();
-        } else if awake >= self.planned + ROUND_INTERVAL_MS {
+        }
+        if awake >= self.planned + ROUND_INTERVAL_MS {
             self.planned = awake;
-            effects.extend(self.lead(now, now_s));
+            if leads {
+                effects.extend(self.lead(now, now_s));
+            } else if self.router.is_none() {
+                let signals = self.signals(now);
+                self.gates.follow(
+                    &mut self.ladder,
+                    &self.state,
+                    signals,
+                    Duration::from_millis(awake),
+                    now_s,
+                );
+            }
         }
         if !self.answers.is_empty() {
             effects.extend(self.make_room(now, now_s));

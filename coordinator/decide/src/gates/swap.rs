@@ -38,7 +38,7 @@ impl Swap {
     ) {
         self.used = node.swap_used;
         let lasts = batch_at.is_some_and(|at| now.saturating_sub(at) < SWAP_COLD_AFTER);
-        // A leader elected since the gate tripped did not see the batch work begin.
+        // A coordinator that has started since the gate tripped did not see the batch work begin.
         let is_unseen = !self.known && stage > Stage::Clear;
         self.level = match (self.level, self.used) {
             // Cold pages may be swapped in meanwhile, which lowers the level.

@@ -96,6 +96,21 @@ impl World {
         }
     }
 
+    /// As `run`, on a coordinator that does not lead. One that is cut off sees no node.
+    fn follow(&mut self, seconds: u64, is_cut_off: bool) {
+        for _ in 0..seconds {
+            self.now_s += 1;
+            let signals = (!is_cut_off).then(|| (NODE, self.node.clone())).into_iter().collect();
+            self.watch.follow(
+                &mut self.ladder,
+                &self.state,
+                signals,
+                Duration::from_secs(self.now_s),
+                self.now_s,
+            );
+        }
+    }
+
     fn answers(&mut self, count: u64, ttft_ms: f32) {
         let answers =
             self.node.gate_counters.as_ref().map_or(0, |gate_counters| gate_counters.answers) + count;
@@ -148,6 +163,37 @@ fn swap_gate_ignores_baseline_swap_and_halts_batch() {
     let values = |i: usize| transitions[i].samples.iter().map(|sample| sample.value);
     assert!(values(0).any(|value| value == 0.0), "the samples before");
     assert!(values(1).next_back() < values(0).next_back(), "and after");
+}
+
+#[test]
+fn a_change_of_leader_resets_neither_a_gate_nor_the_ladder() {
+    let mut swapping = World::new();
+    swapping.watch = GateWatch::new(GateOptions { literal_swap: true });
+    for _ in 0..2 {
+        swapping.follow(35, false);
+        swapping.run(12);
+    }
+    assert_eq!(swapping.passed, [(91, Gate::Swap, Stage::Tripped)]);
+
+    let mut hot = World::new();
+    (hot.node.running, hot.node.power) = (4, Reading::Measured(Watts(90.0)));
+    hot.follow(55, false);
+    hot.run(3);
+    assert_eq!(hot.shed_level(), ShedLevel::Normal);
+    hot.run(5);
+    assert!(hot.shed_level() > ShedLevel::Normal);
+}
+
+#[test]
+fn a_follower_that_was_cut_off_clears_no_gate_when_it_leads() {
+    let mut world = World::new();
+    world.watch = GateWatch::new(GateOptions { literal_swap: true });
+    world.run(100);
+    world.follow(2 * ABSENCE_TIMEOUT.as_secs(), true);
+
+    let now = Duration::from_secs(world.now_s);
+    assert_eq!(world.watch.steps(&world.state, &BTreeMap::new(), now, world.now_s), []);
+    assert_eq!(world.stage(Gate::Swap), Stage::Tripped);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What the leader remembers of one node for its gates.
+//! What a coordinator remembers of one node for its gates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::state::ClusterState;
 const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(2);
 /// Time after an interactive answer for which its model counts as used by a person.
 const PERSONAL_USE_WINDOW: Duration = Duration::from_secs(3600);
-/// Time for which a leader watches a node before it tells which models no person uses there.
+/// Time for which a coordinator watches a node before it tells which models no person uses there.
 const MIN_OBSERVATION_TIME: Duration = Duration::from_secs(300);
 /// Time without batch work after which late answers have another cause.
 const BATCH_BLAME_TIMEOUT: Duration = Duration::from_secs(300);

@@ -1,4 +1,4 @@
-//! Swap baseline: what was in use when a node's batch work began, as far as the leader has seen. It does not count.
+//! Swap baseline: what was in use when a node's batch work began, as far as one coordinator has seen. It does not count.
 
 use std::collections::VecDeque;
 
@@ -22,8 +22,8 @@ pub(super) enum Level {
 
 /// State of a node at the end of a second.
 pub(super) struct Observation {
-    /// The leader that hears it.
-    pub(super) reports_to: Option<(u64, u64)>,
+    /// Whether the coordinator hears it.
+    pub(super) is_heard: bool,
     /// Whether it has batch work.
     pub(super) batch: bool,
     /// Whether it had some within the second, which a report may have caught.
@@ -37,8 +37,8 @@ pub(super) struct Observation {
 /// The level of one node, second by second.
 #[derive(Debug, Default)]
 pub(super) struct Levels {
-    leader: Option<(u64, u64)>,
-    /// Seconds since a leader heard it.
+    was_heard: bool,
+    /// Seconds since the coordinator heard it.
     unreported: usize,
     /// Swap in use in the last seconds.
     recent: VecDeque<f64>,
@@ -49,30 +49,30 @@ pub(super) struct Levels {
     may_have_begun: bool,
     sightings: usize,
     within: (f64, f64),
-    /// The gate had acted before this leader began to observe: its baseline is unknown.
+    /// The gate had acted before this coordinator began to observe: its baseline is unknown.
     is_blind: bool,
-    /// It was not heard for a while, so the leader may still use an older baseline.
+    /// It was not heard for a while, so the coordinator may still use an older baseline.
     may_be_older: bool,
 }
 
 impl Levels {
     pub(super) fn next(&mut self, seen: &Observation) -> Level {
-        let Some(leader) = seen.reports_to else {
+        if !seen.is_heard {
             self.unreported += 1;
             self.quiet += 1;
             self.still += 1;
             return Level::Unknown;
-        };
+        }
         self.recent.push_back(seen.used);
         if self.recent.len() > REACTION_DELAY_S {
             self.recent.pop_front();
         }
         let recent = self.recent.iter().copied();
         let (least, most) = (recent.clone().fold(f64::MAX, f64::min), recent.fold(0.0, f64::max));
-        if self.leader != Some(leader) {
-            self.begins(leader, seen.is_open);
+        if !self.was_heard {
+            self.begins(seen.is_open);
         } else if std::mem::take(&mut self.unreported) > 0 {
-            // The leader may have forgotten it, and it may have come back with batch work for a moment.
+            // The coordinator may have forgotten it, and it may have come back with batch work for a moment.
             self.is_blind |= seen.is_open;
             self.may_be_older |= seen.is_open;
             if self.is_blind {
@@ -83,7 +83,7 @@ impl Levels {
         }
         if self.is_blind && !seen.is_open {
             let may_be_older = self.may_be_older;
-            self.begins(leader, false);
+            self.begins(false);
             self.may_be_older = may_be_older;
         }
         self.quiet += 1;
@@ -116,9 +116,9 @@ impl Levels {
         }
     }
 
-    fn begins(&mut self, leader: (u64, u64), is_open: bool) {
+    fn begins(&mut self, is_open: bool) {
         *self = Self {
-            leader: Some(leader),
+            was_heard: true,
             is_blind: is_open,
             recent: std::mem::take(&mut self.recent),
             ..Self::default()

@@ -11,7 +11,7 @@ use pomona_decide::{Command, Transition};
 use super::led_by;
 use super::level::{Level, Levels, Observation, REACTION_DELAY_S};
 use crate::cluster::{BEGAN_S, node_id};
-use crate::trouble::NODES;
+use crate::trouble::{COORDINATORS, NODES};
 use crate::world::World;
 
 /// Seconds before a transition in which changes may not have been seen.
@@ -87,6 +87,8 @@ struct Second {
     /// The leader and its election, and whether it hears the node.
     leader: Option<(u64, u64)>,
     is_reporting: bool,
+    /// The bounds of swap for each coordinator that hears the node, whether or not it leads.
+    swap_by: [Option<(f64, f64)>; COORDINATORS as usize],
 }
 
 /// A kind of situation that the reference judges.
@@ -115,7 +117,8 @@ impl Case {
 #[derive(Default)]
 pub(super) struct History {
     nodes: [Vec<Second>; NODES],
-    levels: [Levels; NODES],
+    /// By node and coordinator: each keeps its own baselines, whether or not it leads.
+    levels: [[Levels; COORDINATORS as usize]; NODES],
     kills: BTreeMap<(NodeId, ModelName), Vec<u64>>,
     /// Gates that have acted.
     opened: BTreeSet<(usize, Gate)>,
@@ -166,21 +169,11 @@ impl History {
         let (used, writes) =
             overrides.swap.map_or((one.mac.swap / 1e6, false), |(mb, writes)| (mb.into(), writes));
         let (leader, is_reporting) = led_by(world, node);
-        let is_open = leader.is_some_and(|(leader, _)| {
-            let book = &world.coordinators[leader as usize - 1].state.gates;
-            book.stage(one.id, &(Gate::Swap, None)) != Stage::Clear
-        });
         let made = one.engine.tokens[Class::Batch];
         let wrote = before.iter().rev().take(SWAP_WRITE_WINDOW_S + TRANSITION_MARGIN_S).any(|one| one.writes);
-        let level = self.levels[node].next(&Observation {
-            reports_to: leader.filter(|_| is_reporting),
-            batch: one.engine.of_class(Class::Batch) > 0,
-            had_batch: one.engine.of_class(Class::Batch) > 0
-                || made != before.last().map_or(0, |last| last.made),
-            used,
-            is_open,
-        });
-        let swap = match level {
+        let batch = one.engine.of_class(Class::Batch) > 0;
+        let had_batch = batch || made != before.last().map_or(0, |last| last.made);
+        let swap_at = |level| match level {
             _ if writes => (used, used),
             Level::Unknown => (0.0, used),
             Level::All if wrote => (0.0, used),
@@ -190,6 +183,19 @@ impl History {
                 ((used - most).max(0.0), if wrote { used } else { rest })
             }
         };
+
+        let swap_by = std::array::from_fn(|index| {
+            let coordinator = &world.coordinators[index];
+            let is_heard = coordinator.machine.runs()
+                && one.machine.runs()
+                && coordinator.has_contact(one.id, world.now);
+            let is_open = coordinator.state.gates.stage(one.id, &(Gate::Swap, None)) != Stage::Clear;
+            let seen = Observation { is_heard, batch, had_batch, used, is_open };
+            let level = self.levels[node][index].next(&seen);
+            is_heard.then(|| swap_at(level))
+        });
+        let swap = leader.and_then(|(leader, _)| swap_by[leader as usize - 1]);
+        let swap = swap.unwrap_or_else(|| swap_at(Level::Unknown));
         Second {
             counts: [swap, (resident, resident), (comfort, comfort)],
             watts,
@@ -197,6 +203,7 @@ impl History {
             made,
             leader,
             is_reporting,
+            swap_by,
         }
     }
 
@@ -318,7 +325,7 @@ impl History {
         broken
     }
 
-    /// Whether a condition held in the `wanted` seconds before a transition. Seconds without reports are skipped.
+    /// Whether a condition held in the `wanted` seconds before a transition, of those that some coordinator heard.
     fn all(
         &self,
         node: usize,
@@ -328,10 +335,16 @@ impl History {
         is_so: &dyn Fn(&Second) -> bool,
     ) -> bool {
         let seconds = &self.nodes[node][..at.min(self.nodes[node].len())];
-        let reporting: Vec<&Second> = seconds.iter().filter(|one| one.is_reporting).collect();
-        let from = reporting.len().saturating_sub(wanted - TRANSITION_MARGIN_S);
-        let until = reporting.len().saturating_sub(TRANSITION_MARGIN_S.max(line.lag));
-        reporting[from..until.max(from)].iter().all(|one| is_so(one))
+        (0..COORDINATORS as usize).any(|coordinator| {
+            let as_heard = |one: &Second| {
+                let [_, resident, comfort] = one.counts;
+                Some(Second { counts: [one.swap_by[coordinator]?, resident, comfort], ..*one })
+            };
+            let heard: Vec<Second> = seconds.iter().filter_map(as_heard).collect();
+            let from = heard.len().saturating_sub(wanted - TRANSITION_MARGIN_S);
+            let until = heard.len().saturating_sub(TRANSITION_MARGIN_S.max(line.lag));
+            !heard.is_empty() && heard[from..until.max(from)].iter().all(is_so)
+        })
     }
 
     /// Whether a node was unheard for long enough to reset its gates.
