@@ -25,6 +25,8 @@ const MAX_STEP_KINDS: usize = 1024;
 /// raises the baseline by this fraction, so a slowdown that lasts half an hour becomes the new baseline. Each second of
 /// faster steps lowers the baseline by three times as much.
 const BASELINE_DRIFT_PER_S: f64 = 0.000_2;
+/// Margin on a bound from a distant kind of step, for which the engine may have chosen other kernels.
+const DISTANT_KIND_MARGIN: f64 = 1.25;
 
 /// The properties that determine a step's time. Steps of the same kind should take equally long.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +44,24 @@ struct StepKind {
     context: u32,
 }
 
+impl StepKind {
+    /// The largest ratio of this kind's time to another's, if they can be compared. A step with a shorter context or
+    /// fewer drafts is never slower, and its time grows at most in proportion to its sequences and its context.
+    fn most_times(&self, other: &Self) -> Option<f64> {
+        let is_comparable = (&self.model, self.class, self.prefill)
+            == (&other.model, other.class, other.prefill)
+            && self.drafted <= other.drafted
+            && (self.rows == other.rows || (1..self.rows).contains(&other.rows));
+
+        let of_rows = self.rows as f64 / other.rows.max(1) as f64;
+        let of_context = (f64::from(self.context.saturating_sub(other.context)) / 8.0).exp2();
+        let is_neighbour = (self.rows, self.drafted) == (other.rows, other.drafted)
+            && self.context.abs_diff(other.context) <= 1;
+        let margin = if is_neighbour { 1.0 } else { DISTANT_KIND_MARGIN };
+        is_comparable.then(|| margin * of_rows.max(of_context))
+    }
+}
+
 /// The usual time of one kind of step.
 #[derive(Debug, Clone)]
 enum Baseline {
@@ -52,8 +72,8 @@ enum Baseline {
 }
 
 impl Baseline {
-    /// Records a step, and returns the baseline time once it is known. `upper_bound` comes from steps with similar
-    /// context lengths, and keeps an already throttled chip from setting a slow baseline.
+    /// Records a step, and returns the baseline time once it is known. `upper_bound` comes from other kinds of
+    /// step, and keeps an already throttled chip from setting a slow baseline.
     fn note(&mut self, seconds: f64, upper_bound: f64) -> Option<f64> {
         match self {
             Baseline::Learning(first) => {
@@ -144,18 +164,14 @@ impl Steadiness {
         self.kinds.retain(|kind, _| kind.model != *model);
     }
 
-    /// Upper bound for a new baseline, derived from the baselines of the next shorter and next longer context lengths.
-    /// A step with a shorter context is never slower, and step time grows at most in proportion to the context.
+    /// Upper bound for a new baseline, from the known ones. A slow machine's answers overlap and grow, so it meets new
+    /// kinds of step all the time, and would otherwise take their slow times for the usual ones.
     fn upper_bound(&self, kind: &StepKind) -> f64 {
-        let known = |context: u32, times: f64| {
-            let next = StepKind { context, ..kind.clone() };
-            match self.kinds.get(&next) {
-                Some((Baseline::Known(usual), _)) => times * usual,
-                Some((Baseline::Learning(_), _)) | None => f64::INFINITY,
-            }
-        };
-        let less = known(kind.context.wrapping_sub(1), 2f64.powf(1.0 / 8.0));
-        less.min(known(kind.context.wrapping_add(1), 1.0))
+        let bounds = self.kinds.iter().filter_map(|(known, (baseline, _))| match baseline {
+            Baseline::Known(usual) => Some(usual * kind.most_times(known)?),
+            Baseline::Learning(_) => None,
+        });
+        bounds.fold(f64::INFINITY, f64::min)
     }
 
     fn forget_old(&mut self, now: Duration) {
@@ -240,6 +256,29 @@ mod tests {
         assert!(speed.is_some_and(|percent| percent < 80), "{speed:?}");
         // No step ran within the window.
         assert_eq!(steady.percent(now + Duration::from_secs(40)), None);
+        Ok(())
+    }
+
+    #[test]
+    fn overlapping_answers_show_a_slowdown_and_full_batches_or_long_contexts_do_not()
+    -> Result<(), &'static str> {
+        for (rows, context, ms, is_slow) in [
+            (3, 3000, 300, true),
+            (1, 9000, 900, true),
+            (3, 2000, 75, false),
+            (32, 2000, 800, false),
+            (1, 100_000, 1200, false),
+        ] {
+            let (mut steady, mut now) = (Steadiness::default(), Duration::ZERO);
+            run(&mut steady, &step(1, 2000, 1).ok_or("no step")?, 25, 20, &mut now);
+
+            let percent = run(&mut steady, &step(rows, context, 1).ok_or("no step")?, ms, 90, &mut now);
+            let expected = if is_slow { 0..50 } else { 85..101 };
+            assert!(
+                percent.is_some_and(|percent| expected.contains(&percent)),
+                "{rows}, {context}: {percent:?}"
+            );
+        }
         Ok(())
     }
 
