@@ -197,7 +197,13 @@ async fn admit_own(
     now_s: u64,
 ) -> Result<bool, RaftError> {
     let name = connected.name.clone();
-    let role = own_node::role(&replica.known(), id, &name);
+    let reported = connected.snapshot();
+    // A node's facts come just before its first report.
+    if reported.report.is_none() {
+        return Ok(false);
+    }
+
+    let role = own_node::role(&replica.known(), id, &name, reported.facts.has_battery);
     if role.is_none() && connected.since.elapsed() < ANNOUNCEMENT_TIMEOUT {
         return Ok(false);
     }

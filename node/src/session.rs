@@ -321,6 +321,7 @@ impl SessionContext {
         facts.copy_epoch = coordinators.copy_epoch();
         facts.keys_position = Some(self.keys.read(KeyCache::position));
         facts.hub_models = self.store.hub_models();
+        facts.has_battery = Some(self.supervisor.has_battery());
         facts.folder_problem = self.store.folder_problem();
         self.fetcher.add_facts(&mut facts);
         facts

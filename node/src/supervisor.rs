@@ -271,6 +271,10 @@ impl Supervisor {
         while steps.changed().await.is_ok() && !self.is_late(request, asked.elapsed(), slo) {}
     }
 
+    pub(crate) fn has_battery(&self) -> bool {
+        self.machine.has_battery()
+    }
+
     /// Waits until the GPU's limit is known, if it can be in time.
     pub(crate) async fn probed(&self) {
         let mut view = self.view();

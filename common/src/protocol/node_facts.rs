@@ -75,4 +75,7 @@ pub struct NodeFacts {
     /// Set while the node cannot use the folder of its models, and so can store none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,
+    /// Decides the first role of a node that joins without a token. Nodes up to 0.9.0 do not say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_battery: Option<bool>,
 }

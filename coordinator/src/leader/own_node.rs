@@ -1,17 +1,27 @@
-//! The role of a node that registers without a token. It runs beside a coordinator, whose record has the hardware.
+//! The role of a node that registers without a token, and so runs beside a coordinator.
 
 use pomona_common::{MachineRole, NodeId};
 use pomona_decide::{ClusterState, CoordinatorRecord};
 
-/// `laptop` with a battery, else `rack`. `None` until the node's coordinator has announced itself.
-pub(crate) fn role(state: &ClusterState, node: NodeId, name: &str) -> Option<MachineRole> {
+/// `laptop` with a battery, else `rack`. For an older node, `None` until its coordinator has announced the hardware.
+pub(crate) fn role(
+    state: &ClusterState,
+    node: NodeId,
+    name: &str,
+    has_battery: Option<bool>,
+) -> Option<MachineRole> {
+    let is_laptop = has_battery.or_else(|| is_beside_laptop(state, node, name))?;
+    Some(if is_laptop { MachineRole::Laptop } else { MachineRole::Rack })
+}
+
+fn is_beside_laptop(state: &ClusterState, node: NodeId, name: &str) -> Option<bool> {
     let find = |is_match: &dyn Fn(&CoordinatorRecord) -> bool| {
         state.coordinators.values().find(|record| is_match(record))
     };
     let beside = find(&|record| record.joined_as.is_some_and(|(joined, _)| joined == node))
         .or_else(|| find(&|record| record.name == name))
         .or_else(|| find(&|record| record.joined_as.is_none()))?;
-    beside.address.map(|_| if beside.laptop { MachineRole::Laptop } else { MachineRole::Rack })
+    beside.address.map(|_| beside.laptop)
 }
 
 #[cfg(test)]
@@ -21,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_role_follows_the_hardware_of_the_coordinator_beside_the_node() {
+    fn the_role_follows_the_nodes_battery_or_else_the_coordinator_beside_it() {
         let mut state = ClusterState::default();
         let machines =
             [("air", true, None, true), ("mini", false, Some(2), true), ("starting", false, Some(3), false)];
@@ -40,7 +50,12 @@ mod tests {
             (9, "mini", Some(MachineRole::Rack)),
             (3, "starting", None),
         ] {
-            assert_eq!(role(&state, NodeId::from_bits(bits), name), expected, "{name}");
+            let role = |has_battery| role(&state, NodeId::from_bits(bits), name, has_battery);
+            assert_eq!(role(None), expected, "{name}");
+            assert_eq!(
+                [Some(true), Some(false)].map(role),
+                [MachineRole::Laptop, MachineRole::Rack].map(Some)
+            );
         }
     }
 }
