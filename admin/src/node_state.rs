@@ -5,6 +5,7 @@ mod reason;
 use std::fmt;
 
 use pomona_common::machine::report::{NodeReport, split_blocked};
+use pomona_common::protocol::illness::Symptom;
 use pomona_common::{ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence, ShedRecord, StalledBatch};
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ pub enum NodeState {
     Away,
     /// A disconnected machine that does not sleep.
     Lost,
-    /// Connected, with a late report.
+    /// Connected, with a late report or a silent engine.
     Suspected,
     /// Its engine ends again and again.
     Crashing,
@@ -43,7 +44,7 @@ pub enum NodeState {
     Cordoned,
     /// Over its power budget.
     Hot,
-    /// A planned model failed to be copied or loaded.
+    /// A planned model failed to be copied or loaded, or the engine fails its steps.
     Degraded,
     /// Copying or loading its first model.
     Preparing,
@@ -134,11 +135,13 @@ pub struct StateInputs<'a> {
     pub shed: Option<&'a ShedRecord>,
     pub power_budget: Option<Watts>,
     pub report: Option<&'a NodeReport>,
+    pub illness: Option<Symptom>,
 }
 
 /// The state of a node, and its reason as a clause.
 pub fn node_state(facts: StateInputs<'_>) -> (NodeState, Reason) {
     let (state, reason) = disconnected(facts)
+        .or_else(|| silent(facts))
         .or_else(|| crashing(facts))
         .or_else(|| restricted(facts))
         .unwrap_or_else(|| serving(facts));
@@ -158,6 +161,15 @@ pub fn engine_crashes(report: &NodeReport) -> Option<&str> {
 fn crashing(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
     let crashes = engine_crashes(facts.report?)?;
     Some((NodeState::Crashing, Reason::with_remedy(crashes, "run `pomona doctor` there")))
+}
+
+fn silent(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
+    let symptom = facts.illness.filter(|symptom| matches!(symptom, Symptom::Silent { .. }))?;
+    Some((NodeState::Suspected, asked_last(symptom)))
+}
+
+fn asked_last(symptom: Symptom) -> Reason {
+    Reason::new(format!("{symptom}, so it is asked last"))
 }
 
 fn disconnected(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
@@ -241,6 +253,9 @@ fn serving(facts: StateInputs<'_>) -> (NodeState, Reason) {
             Reason::with_remedy(format!("it failed to copy {model}"), "`pomona logs` there says why");
         return (NodeState::Degraded, reason);
     }
+    if facts.illness == Some(Symptom::Failing) {
+        return (NodeState::Degraded, asked_last(Symptom::Failing));
+    }
     let mut classes = report.engine.iter().flat_map(|engine| engine.classes.values());
     match (loaded_models(facts), facts.planned.unwrap_or(0)) {
         (0, 0) => {
@@ -298,6 +313,7 @@ mod tests {
             shed: None,
             power_budget: None,
             report: Some(report),
+            illness: None,
         }
     }
 

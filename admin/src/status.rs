@@ -11,6 +11,7 @@ use pomona_common::machine::report::{EngineReport, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::folder_problem::FolderProblem;
+use pomona_common::protocol::illness::Symptom;
 use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::{
     ClusterId, HostPort, LengthRefusals, Line, MachineRole, ModelName, ModelRecord, ModelTask, NodeId, Watts,
@@ -208,6 +209,8 @@ pub struct NodeStatus {
     /// Why it cannot use the folder of its models.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub illness: Option<Symptom>,
     /// The limits that it keeps for some time after failures of its GPU.
     #[serde(default, skip_serializing_if = "GpuLimits::is_empty")]
     pub gpu_limits: GpuLimits,
@@ -348,6 +351,7 @@ impl NodeStatus {
             loading: Vec::new(),
             dormant: Vec::new(),
             folder_problem: None,
+            illness: None,
             gpu_limits: GpuLimits::default(),
             gates: Vec::new(),
             comfort_watts: None,
@@ -430,6 +434,7 @@ impl NodeStatus {
             shed: self.shed.as_ref(),
             power_budget: self.comfort_watts,
             report: self.report.as_deref(),
+            illness: self.illness,
         }
     }
 }

@@ -10,6 +10,7 @@ pub mod engine;
 pub mod folder_problem;
 pub mod generation;
 pub mod hub_origin;
+pub mod illness;
 pub mod join;
 pub mod kv_permit;
 pub mod model_use;

@@ -187,6 +187,16 @@ pub struct Hints {
     /// The nodes on which the request has [ended an engine](Failure::DeviceFailed).
     #[serde(skip_serializing_if = "is_zero")]
     pub failed_devices: u32,
+    /// Set by a router for one node, which has not failed the request before. An unwell engine then gives it up at its
+    /// first failure, and a silent one's node grants it, since the router moves it. Routers up to 0.9.0 do not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub can_go_elsewhere: bool,
+    /// The request has left a silent engine, and has had no token since. It may be the cause, so it leaves no other.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_left_silent_engine: bool,
+    /// For a request that leaves a silent engine: the time until that engine's kill. A slower prefill is no better.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefill_within_ms: Option<u32>,
 }
 
 impl Hints {

@@ -281,7 +281,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         }
         NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
         NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
-        NodeMessage::Facts(facts) => connected.snapshot_mut().set_facts(*facts),
+        NodeMessage::Facts(facts) => connected.set_facts(*facts),
         NodeMessage::Progress(progress) => connected.snapshot_mut().set_progress(progress),
         NodeMessage::KillCauses(causes) => connected.snapshot_mut().set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.snapshot_mut().configured = Some(*knobs),
@@ -291,7 +291,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
             sessions.collector.ingest(id, &mut report);
             if connected.session.version() < FACTS_SINCE {
                 let facts = facts_of_older_node(&backend.replica.known(), id, &report);
-                connected.snapshot_mut().set_facts(facts);
+                connected.set_facts(facts);
             }
             let has_news = connected.set_report(*report);
             if has_news {

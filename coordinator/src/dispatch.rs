@@ -220,6 +220,7 @@ impl Dispatcher {
                     stores_model,
                     report,
                     report_age: connected.report_age(),
+                    illness: reported.facts.illness,
                     in_flight: connected.in_flight(),
                     just_ended: connected.just_ended(),
                     has_had_people: reported.has_had_people(),
@@ -257,7 +258,7 @@ impl Dispatcher {
     fn worth_asking_now(&self, search: Search<'_>, hashes: &PrefixHashes) -> Option<Vec<Candidate>> {
         let state = self.replica.known();
         let now = self.began.elapsed();
-        let hits = self.affinity.lock().hits(search.request.class, hashes, now);
+        let hits = self.affinity.lock().hits_of(search.request, hashes, now);
         let cluster = self.snapshot(&state, search.request);
         let loaded = cluster.candidates(search.request, &hits);
         if waits_for_replica(search.request, &loaded) {
@@ -317,7 +318,7 @@ impl Dispatcher {
     }
 
     fn kv_source(&self, node: NodeId) -> Option<KvSource> {
-        let connected = self.sessions.get(node)?;
+        let connected = self.sessions.get(node).filter(|connected| !connected.is_engine_silent())?;
         Some(KvSource { node, protocol: connected.session.version(), report_age: connected.report_age() })
     }
 }
@@ -391,6 +392,14 @@ impl Targets for Dispatcher {
     async fn drains(&self, node: NodeId) {
         while !self.replica.known().availability(node, wall_s()).is_draining() {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn falls_silent(&self, node: NodeId) -> Duration {
+        match self.sessions.get(node) {
+            Some(connected) => connected.falls_silent().await,
+            // The answer's stream ends with the session.
+            None => std::future::pending().await,
         }
     }
 

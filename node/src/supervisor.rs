@@ -10,6 +10,7 @@
 //! | `kills` | kills of the engine or of an adopted server, and their causes |
 //! | `self_test` | the test that precedes a start |
 //! | `health` | the watchdog and its canaries |
+//! | `diagnosis` | whether the engine is unwell or slow, and its trials |
 //! | `idle_policy` | whether unused models become dormant, and how often an idle engine is checked |
 //! | `status` | the engine's latest report and capacity |
 //! | `models` | the target, turns, loads, versions and their names in the engine |
@@ -19,6 +20,7 @@
 mod actor;
 mod alone;
 mod device_failures;
+mod diagnosis;
 mod engine;
 mod health;
 mod idle_policy;
@@ -47,6 +49,7 @@ use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_common::policy::plan::NodeTarget;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::prefill::RunningPrefill;
 use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{
@@ -269,6 +272,19 @@ impl Supervisor {
         let mut steps = self.prompts.steps();
         // The sender lives as long as this does.
         while steps.changed().await.is_ok() && !self.is_late(request, asked.elapsed(), slo) {}
+    }
+
+    pub(crate) fn illness(&self) -> Option<Illness> {
+        self.view.borrow().illness
+    }
+
+    /// Waits until the engine is silent, and returns the time until its kill. Cancel-safe.
+    pub(crate) async fn falls_silent(&self) -> Duration {
+        let kill_in = |view: &EngineView| view.illness.and_then(Illness::kill_in);
+        let mut view = self.view();
+        // Fails only when the node is stopping.
+        let silent = view.wait_for(|view| kill_in(view).is_some()).await;
+        silent.ok().and_then(|view| kill_in(&view)).unwrap_or_default()
     }
 
     pub(crate) fn has_battery(&self) -> bool {

@@ -108,6 +108,7 @@ mod tiny;
 mod tls;
 mod tool_choice;
 mod tool_clients;
+mod unwell;
 mod updates;
 mod upkeep;
 mod vectors;

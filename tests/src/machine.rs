@@ -292,6 +292,11 @@ impl Machine {
         std::fs::write(self.path(GPU_FAULT), format!("kill {tokens}")).expect("a file");
     }
 
+    /// From now on its engine crashes at requests with so many tokens or more.
+    pub fn crash_engine_at(&self, tokens: u32) {
+        std::fs::write(self.path(GPU_FAULT), format!("crash {tokens}")).expect("a file");
+    }
+
     pub fn start_coordinator(&mut self) {
         self.start_with(&["coordinator"], "none");
     }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use pomona_common::policy::gate::Gate;
 use pomona_common::protocol::folder_problem::FolderProblem;
+use pomona_common::protocol::illness::Symptom;
+use pomona_decide::Presence;
 use pomona_decide::gates::Ticket;
 
 use super::Severity::{Bad, Warn};
@@ -72,6 +74,10 @@ pub(super) fn of_gate(name: &str, open: &OpenGate) -> Option<Item> {
 
 /// States that pass by themselves, or that an operator has chosen, are no problem.
 pub fn of_state(node: &NodeStatus) -> Option<Item> {
+    of_named_state(node).or_else(|| of_illness(node))
+}
+
+fn of_named_state(node: &NodeStatus) -> Option<Item> {
     let name = &node.name;
     let Reason { cause, remedy } = node.reason();
     let problem = format!("{name} is {}: {cause}", node.state_name());
@@ -90,6 +96,16 @@ pub fn of_state(node: &NodeStatus) -> Option<Item> {
         }
         _ => None,
     }
+}
+
+fn of_illness(node: &NodeStatus) -> Option<Item> {
+    let (name, symptom) = (&node.name, node.illness.filter(|_| node.presence == Presence::Here)?);
+    let (verdict, remedy) = match symptom {
+        Symptom::Failing => ("unwell", format!("`pomona logs` and `pomona selftest` on {name} say why")),
+        Symptom::Silent { .. } => ("unwell", "wait a minute: its node restarts the engine".to_owned()),
+        Symptom::Slow { .. } => ("slow", format!("check the cooling of {name}, and what else runs there")),
+    };
+    Some(Item::new(Warn, format!("{name} is {verdict}: {symptom}"), remedy))
 }
 
 pub(super) fn of_lease(node: &NodeStatus, now_s: u64) -> Option<Item> {

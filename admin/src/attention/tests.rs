@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::protocol::illness::Symptom;
 use pomona_common::{MachineRole, NodeId};
 use pomona_decide::{Availability, Lease, Presence};
 use serde_json::json;
@@ -91,6 +92,21 @@ fn a_lost_node_is_bad_unless_it_was_drained() {
         node.availability = Availability::Draining { until_s: 1 };
     });
     assert_eq!(severities(&drained), [Warn]);
+}
+
+#[test]
+fn an_unwell_or_slow_node_needs_attention() {
+    for (symptom, problem) in [
+        (Symptom::Silent { kill_in_s: 30 }, "mini is unwell: its engine does not respond"),
+        (Symptom::Failing, "mini is degraded: its engine fails its steps, so it is asked last"),
+        (Symptom::Slow { percent: 12 }, "mini is slow: its engine runs at 12 % of its usual speed"),
+    ] {
+        let items = items_of_node(|node| {
+            node.report = Some(NodeReport::default().into());
+            node.illness = Some(symptom);
+        });
+        assert_eq!(items.iter().map(|item| item.problem.as_str()).collect::<Vec<_>>(), [problem]);
+    }
 }
 
 #[test]

@@ -122,16 +122,16 @@ impl<T: Targets> Forwarder<T> {
                 event = next_event(&mut self.stream, held_until) => self.on_event(targets, event),
                 found = Search::outcome(&mut search) => {
                     search = None;
-                    not_before = Instant::now() + self.on_found(targets, found);
+                    not_before = Instant::now() + self.on_found(targets, found, migration);
                     continue;
                 }
                 () = targets.finds_place(self.failover.target(), self.failover.rest()), if may_leave_parking => {
                     self.failover.leave_parking()
                 }
-                // The target is late, sheds work or is drained: look for a better one while it goes on.
+                // The target is late or silent, sheds work or is drained: look for a better one while it goes on.
                 reason = should_migrate(targets, &self.failover, asked, not_before), if search.is_none() && !is_stopped => {
                     migration = reason;
-                    let request = self.handover.next_request(self.failover.rest());
+                    let request = self.request_to_leave(reason);
                     search = Some(Search::start(targets, request, self.failover.target()));
                     continue;
                 }
@@ -145,7 +145,7 @@ impl<T: Targets> Forwarder<T> {
                 Next::Wait => {}
                 Next::Pass(event) => {
                     // The late event is here: moving now would cost more.
-                    if migration == Migration::Late {
+                    if matches!(migration, Migration::Late | Migration::Silent(_)) {
                         search = None;
                     }
                     if !self.pass(event) {
@@ -162,6 +162,14 @@ impl<T: Targets> Forwarder<T> {
                     }
                 }
             }
+        }
+    }
+
+    fn request_to_leave(&self, reason: Migration) -> Request {
+        let rest = self.failover.rest();
+        match reason {
+            Migration::Silent(kill_in) => Handover::rescue(rest, self.stream.node, kill_in),
+            Migration::Late | Migration::Shed | Migration::Slow => self.handover.next_request(rest),
         }
     }
 
@@ -207,10 +215,13 @@ impl<T: Targets> Forwarder<T> {
     }
 
     /// Returns the wait before the next search.
-    fn on_found(&mut self, targets: &T, found: Found<T>) -> Duration {
+    fn on_found(&mut self, targets: &T, found: Found<T>, reason: Migration) -> Duration {
         match found {
             Found::Target(grant) => {
                 self.failover.migrate();
+                if matches!(reason, Migration::Silent(_)) {
+                    self.failover.leave_silence();
+                }
                 self.switch_to(targets, grant);
             }
             Found::Warmed(warm_up) => {

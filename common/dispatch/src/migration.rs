@@ -23,6 +23,8 @@ pub(crate) type Grant<T> = (<T as Targets>::Target, GrantedStream);
 pub(crate) enum Migration {
     /// The first token is late.
     Late,
+    /// The target's engine is silent, and is killed after that time.
+    Silent(Duration),
     /// The target sheds work, or is drained.
     Shed,
     /// A faster node has a free slot for a job's line.
@@ -93,6 +95,7 @@ pub(crate) async fn should_migrate<T: Targets>(
     let leaves_drain = rest.has_long_context() && !failover.is_silent();
     tokio::select! {
         biased;
+        kill_in = targets.falls_silent(target), if failover.may_leave_silence() => Migration::Silent(kill_in),
         () = sheds(targets, target, rest, failover.has_begun()) => Migration::Shed,
         () = targets.drains(target), if leaves_drain => Migration::Shed,
         () = targets.comes_late(target, rest, asked), if may_be_late => Migration::Late,

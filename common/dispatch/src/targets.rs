@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pomona_common::{Accounting, Failure, NodeId, Request, ShedLevel};
 use tokio::sync::Semaphore;
@@ -56,6 +57,11 @@ pub trait Targets: Clone + Send + Sync + 'static {
 
     /// Waits until a target is drained, by a command or for its lease. Cancel-safe.
     fn drains(&self, _target: Self::Target) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// Waits until the engine of a target is silent, and returns the time until its kill. Cancel-safe.
+    fn falls_silent(&self, _target: Self::Target) -> impl Future<Output = Duration> + Send {
         std::future::pending()
     }
 

@@ -123,6 +123,23 @@ impl Affinity {
         }
     }
 
+    /// The [`hits`](Self::hits) of a request. One that leaves a silent engine counts its standby copy too.
+    pub fn hits_of(
+        &self,
+        request: &Request,
+        hashes: &PrefixHashes,
+        now: Duration,
+    ) -> BTreeMap<NodeId, PrefixHit> {
+        let mut hits = self.hits(request.class, hashes, now);
+        if request.hints.prefill_within_ms.is_some()
+            && let Some((node, tokens)) = self.standby(hashes)
+        {
+            let hit = hits.entry(node).or_default();
+            (hit.tokens, hit.own) = (hit.tokens.max(tokens), hit.own.max(tokens));
+        }
+        hits
+    }
+
     fn within(&self, ttl: Duration, hashes: &PrefixHashes, now: Duration) -> BTreeMap<NodeId, PrefixHit> {
         let (mut warm, mut shared) = (BTreeMap::new(), 0);
         for (tokens, mark) in (BLOCK_TOKENS as u32..).step_by(BLOCK_TOKENS).zip(&hashes.hashes) {
@@ -176,7 +193,7 @@ impl Affinity {
         let is_guessed = request.class != Class::Batch
             && request.has_long_context()
             && missing >= limits::KV_TRANSFER_TOKENS.max(prompt / USUAL_GROWTH_DIVISOR);
-        let standby = self.standby(hashes).filter(|node| is_rack(*node));
+        let standby = self.standby(hashes).map(|(node, _)| node).filter(|node| is_rack(*node));
         let replicas = holders.replicas.iter().copied().filter(|_| is_guessed);
         let guesses: Vec<NodeId> = standby.into_iter().chain(replicas).collect();
         let known: Vec<NodeId> = known.into_iter().map(|(node, _)| node).collect();
@@ -189,10 +206,12 @@ impl Affinity {
         sources.filter(|node| *node != target).collect()
     }
 
-    /// The node whose standby copy has the longest prefix that is worth a transfer.
-    fn standby(&self, hashes: &PrefixHashes) -> Option<NodeId> {
-        let long = hashes.hashes.iter().skip(limits::KV_TRANSFER_TOKENS / BLOCK_TOKENS - 1);
-        long.rev().find_map(|mark| self.seen.get(mark)?.standby)
+    /// The node whose standby copy has the longest prefix that is worth a transfer, and the tokens of that prefix.
+    fn standby(&self, hashes: &PrefixHashes) -> Option<(NodeId, u32)> {
+        let long = hashes.hashes.iter().enumerate().skip(limits::KV_TRANSFER_TOKENS / BLOCK_TOKENS - 1);
+        long.rev().find_map(|(block, mark)| {
+            Some((self.seen.get(mark)?.standby?, ((block + 1) * BLOCK_TOKENS) as u32))
+        })
     }
 
     /// Tokens that the target has, and the nodes with no fewer that are worth asking, best first. A node without a

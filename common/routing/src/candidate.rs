@@ -24,11 +24,24 @@ impl ReportAge {
     }
 }
 
+/// What the health of a node's engine means for one request, in the order of preference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// The request is to show whether the node has recovered, so the node comes first among its kind.
+    OnTrial,
+    Well,
+    /// Last among its kind.
+    Slow,
+    /// Last of all.
+    Unwell,
+}
+
 /// A node that has the model loaded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Candidate {
     pub node: NodeId,
     pub report_age: ReportAge,
+    pub health: Health,
     /// Sequences waiting and running there: the reported ones, corrected by this router's own since then.
     pub queued: u32,
     /// Sequences this router has sent there and not seen end.
@@ -74,8 +87,12 @@ impl Candidate {
     /// Whether another target may hand over a request that it could serve itself: this node has to start at once. Only
     /// batch goes to other people's machines: what slows down one person would slow down the next.
     pub fn is_better(&self, class: Class) -> bool {
-        let begins_at_once = !self.is_shedding && !self.draining && !self.full;
-        begins_at_once && !self.context.is_poor() && (class == Class::Batch || !self.is_personal)
+        self.begins_at_once() && (class == Class::Batch || !self.is_personal)
+    }
+
+    pub fn begins_at_once(&self) -> bool {
+        let is_free = !self.is_shedding && !self.draining && !self.full;
+        is_free && self.health == Health::Well && !self.context.is_poor()
     }
 
     /// The cached prefix that counts for routing: none if the node sheds this class or pauses batch, or if it is full
@@ -128,18 +145,19 @@ impl Candidate {
     }
 
     /// Reasons to ask it last.
-    pub(crate) fn unfit(&self) -> [bool; 4] {
-        [self.draining, self.is_shedding, self.report_age.is_late(), self.context.is_poor()]
+    pub(crate) fn unfit(&self) -> [bool; 5] {
+        let is_unwell = self.health == Health::Unwell;
+        [is_unwell, self.draining, self.is_shedding, self.report_age.is_late(), self.context.is_poor()]
     }
 
     /// Whether nothing but its load or a tight context speaks against the node.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.unfit()[..3] == [false; 3] && self.context.refusal().is_none()
+        self.unfit()[..4] == [false; 4] && self.context.refusal().is_none()
     }
 
     /// Part of the sort key that precedes load.
     pub(crate) fn misfit(&self, full: bool) -> impl Ord + use<> {
-        (self.unfit(), (full, self.rank))
+        (self.unfit(), (full, self.rank, self.health))
     }
 
     /// Cached prefix tokens; 0 if it is much busier than others of its kind.
@@ -153,7 +171,7 @@ impl Candidate {
             let is_same_kind = other.rank == self.rank && other.follows_rack == self.follows_rack;
             let is_passed_over =
                 class == Class::Batch && other.is_last_for_batch() && !self.is_last_for_batch();
-            other.unfit() == self.unfit()
+            (other.unfit(), other.health) == (self.unfit(), self.health)
                 && is_same_kind
                 && !is_passed_over
                 && other.context.refusal().is_none()
@@ -180,6 +198,7 @@ impl Candidate {
         Self {
             node: NodeId::from_bits(id),
             report_age: ReportAge::NOW,
+            health: Health::Well,
             queued: 0,
             in_flight: 0,
             rivals: 0,

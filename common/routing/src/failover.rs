@@ -155,6 +155,15 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.migrations += 1;
     }
 
+    /// Whether it may leave an engine that has fallen silent. A prompt that hangs engines must not hang them all.
+    pub fn may_leave_silence(&self) -> bool {
+        !self.request.hints.has_left_silent_engine
+    }
+
+    pub fn leave_silence(&mut self) {
+        self.request.hints.has_left_silent_engine = true;
+    }
+
     /// Whether it waits at the current target for the memory of another model.
     pub fn is_behind_model(&self) -> bool {
         self.is_behind_model
@@ -329,6 +338,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
         }
         self.request.resume.extend(&chunk.tokens);
         self.failovers = self.engine_failures;
+        self.request.hints.has_left_silent_engine = false;
         if self.request.has_long_context() {
             self.request.hints.kv_source = Some(self.latest_node);
         }

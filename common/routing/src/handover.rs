@@ -4,6 +4,8 @@
 //! target first gets a *warm-up*: prompt and answer so far, for one token that is discarded. The source generates
 //! meanwhile. Then the answer switches to that same node, which has only the newest tokens left to prefill.
 
+use std::time::Duration;
+
 use pomona_common::{NodeId, Request, Reuse, Seek, Task, limits};
 
 /// Tokens that the target may still lack at the switch: a third of a second at 200 tokens a second of prefill.
@@ -33,8 +35,8 @@ impl Handover {
     /// The next request to other targets: a warm-up or the rest of the answer, as its task says.
     pub fn next_request(&self, rest: &Request) -> Request {
         let mut request = rest.clone();
-        // That bound was for leaving an earlier target.
-        request.hints.finish_within_ms = None;
+        // These bounds were for leaving an earlier target.
+        (request.hints.finish_within_ms, request.hints.prefill_within_ms) = (None, None);
         let warmed = self.last.filter(|_| self.is_pinned);
         let node = warmed.map(|warmed| warmed.node);
         request.seek = node.map_or(Seek::Better, Seek::At);
@@ -48,6 +50,17 @@ impl Handover {
         request.resume.truncate((answered - 1).max(1));
         request.max_tokens = rest.max_tokens.min(request.resume.len() as u32 + 1);
         request.task = Task::WarmUp { max_tokens: rest.max_tokens };
+        request
+    }
+
+    /// The request that leaves the silent engine of `node`. Such an engine neither generates during a warm-up nor
+    /// serves its KV.
+    pub fn rescue(rest: &Request, node: NodeId, kill_in: Duration) -> Request {
+        let mut request = Request { seek: Seek::Better, ..rest.clone() };
+        request.hints.finish_within_ms = None;
+        request.hints.prefill_within_ms = Some(u32::try_from(kill_in.as_millis()).unwrap_or(u32::MAX));
+        request.hints.has_left_silent_engine = true;
+        request.hints.excluded.push(node);
         request
     }
 

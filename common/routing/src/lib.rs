@@ -16,7 +16,7 @@ pub mod standby;
 mod work;
 
 pub use affinity::{Affinity, Holders, PrefixHashes, PrefixHit};
-pub use candidate::{Candidate, ReportAge};
+pub use candidate::{Candidate, Health, ReportAge};
 pub use failover::{FailoverStream, Next};
 pub use handover::{Handover, WarmUp};
 pub use prompt_memory::PromptMemory;

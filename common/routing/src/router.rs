@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use pomona_common::{Class, NodeId, Request};
 
-use crate::candidate::{Candidate, WORTH_WAITING};
+use crate::candidate::{Candidate, Health, WORTH_WAITING};
 use crate::pace::{Entrant, by_finishing_time, upload_time};
 use crate::rendezvous::Rendezvous;
 use crate::sharing::with_shared_ranks;
@@ -26,10 +26,10 @@ pub struct Route {
     pub reason: &'static str,
 }
 
-/// Orders the candidates that can hold a request's prompt, best first. In order of precedence: not draining, not
-/// shedding this class, a recent report, room for an answer of usual length, a free slot, the class's order of machine
-/// kinds, the earliest expected finish, the longest cached prefix (unless the node is much busier than others of its
-/// kind), the lowest load, room for the longest answer, the conversation's [`Rendezvous`] order.
+/// Orders the candidates that can hold a request's prompt, best first. In order of precedence: not unwell, not draining,
+/// not shedding this class, a recent report, room for an answer of usual length, a free slot, the class's order of machine
+/// kinds, [health](Health), the earliest expected finish, the longest cached prefix (unless the node is much busier than
+/// others of its kind), the lowest load, room for the longest answer, the conversation's [`Rendezvous`] order.
 ///
 /// Rack and rented Macs are one kind for bulk work, and for other work once they are full. They are for agents too if the
 /// list names rented Macs directly after the rack, which then wins ties.
@@ -77,6 +77,8 @@ pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
             node: candidate.node,
             reason: match (alone, candidate.report_age.is_late()) {
                 (true, _) => "the only replica",
+                _ if candidate.health == Health::Unwell => "others refused, and this one is unwell",
+                _ if candidate.health == Health::OnTrial => "a trial of whether it has recovered",
                 _ if candidate.is_shedding => "others refused, and this one sheds work",
                 _ if candidate.draining => "others refused, and this one is drained",
                 (false, true) => "its last report is stale",

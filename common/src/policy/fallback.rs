@@ -110,6 +110,11 @@ impl Fallback {
         Some(place == 0)
     }
 
+    /// Whether the list names machines other than the one that was called.
+    pub fn has_pools(&self) -> bool {
+        self.0.iter().any(|target| matches!(target, Target::Pool(_)))
+    }
+
     /// Time to hold a request without a free slot.
     pub fn hold(&self) -> Duration {
         let pauses = self.0.iter().filter_map(|target| match target {

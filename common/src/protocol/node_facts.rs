@@ -9,6 +9,7 @@ use crate::id::ModelName;
 use crate::machine::gpu_limits::GpuLimits;
 use crate::policy::callers::CallerId;
 use crate::protocol::folder_problem::FolderProblem;
+use crate::protocol::illness::Illness;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::request_outcome::RequestOutcomes;
@@ -75,6 +76,8 @@ pub struct NodeFacts {
     /// Set while the node cannot use the folder of its models, and so can store none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub illness: Option<Illness>,
     /// Decides the first role of a node that joins without a token. Nodes up to 0.9.0 do not say.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_battery: Option<bool>,

@@ -18,6 +18,7 @@
 mod candidates;
 mod cluster;
 mod deadline;
+mod illness;
 mod in_flight;
 mod kv_source;
 mod not_loaded;

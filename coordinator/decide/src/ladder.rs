@@ -431,7 +431,8 @@ fn may_have(id: NodeId, node: &NodeSignals, model: &ModelName, state: &ClusterSt
 
 /// Whether a node takes batch work, as far as its slots allow.
 fn is_at_ease(id: NodeId, node: &NodeSignals, state: &ClusterState, now_s: u64) -> bool {
-    !node.report_age.is_late() && !state.sheds(id) && !state.availability(id, now_s).is_draining()
+    let is_fit = !node.report_age.is_late() && node.facts.illness.is_none();
+    is_fit && !state.sheds(id) && !state.availability(id, now_s).is_draining()
 }
 
 /// Whether a person is known to be at a machine with a small power budget.

@@ -376,6 +376,7 @@ impl Backend for CoordinatorBackend {
             members: nodes.iter().map(health::member).collect(),
             unavailable: unavailable.into_iter().map(|one| one.model).collect(),
             has_leader: self.replica.has_working_leader(),
+            term: self.replica.summary().term,
         })
     }
 

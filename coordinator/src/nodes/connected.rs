@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use pomona_common::machine::report::{NodeReport, REPORT_LAG};
+use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::kv_permit::KvRequest;
+use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::{Class, MachineRole, ModelRecord, Request, limits};
@@ -15,6 +17,7 @@ use pomona_decide::dispatch::{InFlightRequests, RequestKind};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
 use pomona_routing::ReportAge;
+use tokio::sync::watch;
 
 use crate::nodes::snapshot::Snapshot;
 
@@ -43,6 +46,8 @@ pub(crate) struct Connected {
     pub(crate) since: Instant,
     /// Notified when another node needs its weights through this coordinator.
     pub(crate) give: tokio::sync::Notify,
+    /// While its engine is silent: the time until the kill.
+    kill_in: watch::Sender<Option<Duration>>,
     soft: Mutex<SoftState>,
 }
 
@@ -67,6 +72,7 @@ impl Connected {
             instance: hello.instance,
             since: Instant::now(),
             give: tokio::sync::Notify::new(),
+            kill_in: watch::Sender::default(),
             soft: Mutex::new(SoftState { snapshot: Arc::new(snapshot), ..SoftState::default() }),
         }
     }
@@ -86,6 +92,23 @@ impl Connected {
         let SoftState { snapshot, in_flight, .. } = &mut *self.soft();
         in_flight.note_report();
         Arc::make_mut(snapshot).set_report(report)
+    }
+
+    pub(crate) fn set_facts(&self, facts: NodeFacts) {
+        let kill_in = facts.illness.and_then(Illness::kill_in);
+        self.snapshot_mut().set_facts(facts);
+        self.kill_in.send_if_modified(|known| std::mem::replace(known, kill_in) != kill_in);
+    }
+
+    pub(crate) fn is_engine_silent(&self) -> bool {
+        self.kill_in.borrow().is_some()
+    }
+
+    /// Waits until its engine is silent, and returns the time until the kill. Cancel-safe.
+    pub(crate) async fn falls_silent(&self) -> Duration {
+        let mut kill_in = self.kill_in.subscribe();
+        // The sender lives as long as `self` does.
+        kill_in.wait_for(Option::is_some).await.ok().and_then(|time| *time).unwrap_or_default()
     }
 
     /// Requests from this coordinator that run there.

@@ -19,6 +19,7 @@ pub(crate) fn member(node: &NodeStatus) -> Member {
         state: state.to_string().replace(' ', "_"),
         is_up: node.presence == Presence::Here,
         is_expected: has_served && !may_leave,
+        illness: node.illness,
     }
 }
 

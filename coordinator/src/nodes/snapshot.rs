@@ -194,7 +194,7 @@ impl Snapshot {
         self.model_speeds = speeds.into_iter().take(limits::MODELS).collect();
     }
 
-    pub(crate) fn set_facts(&mut self, mut facts: NodeFacts) {
+    pub(super) fn set_facts(&mut self, mut facts: NodeFacts) {
         facts.prefills.truncate(MAX_PROGRESS_ENTRIES);
         facts.busiest_callers.truncate(MAX_BUSIEST_CALLERS);
         while facts.best_prefill_ms.len() > limits::FIRST_TOKENS {

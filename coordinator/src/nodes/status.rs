@@ -6,6 +6,7 @@ use pomona_admin::gates::OpenGate;
 use pomona_admin::readiness::{UnavailableModel, declined_models, unavailable_models};
 use pomona_admin::status::NodeStatus;
 use pomona_common::machine::report::Thermal;
+use pomona_common::protocol::illness::Illness;
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::planner::switchable;
 use pomona_decide::{ClusterState, DialTarget, Ladder, NodeRecord, NodeSignals, plan, presence, standing};
@@ -73,6 +74,7 @@ fn node(
         loading: snapshot.progress.iter().filter(|one| !one.is_copy).map(|one| one.model.clone()).collect(),
         dormant: snapshot.facts.dormant.iter().cloned().collect(),
         folder_problem: snapshot.facts.folder_problem.clone(),
+        illness: snapshot.facts.illness.map(|illness| illness.symptom),
         gpu_limits: snapshot.facts.gpu_limits.clone(),
         gates: OpenGate::of_node(state, id).collect(),
         comfort_watts,
@@ -100,6 +102,7 @@ pub(crate) fn reason_for_move(
 
     let reasons = [
         (state.availability(node, pomona_clocks::wall_s()).is_draining(), "was being drained"),
+        (reported.facts.illness.is_some_and(Illness::is_unwell), "was unwell"),
         (is_hot, "was hot"),
         (state.sheds(node), "was overloaded"),
         (!reported.audience.is_team(), "declined other people's requests"),

@@ -9,6 +9,7 @@
 //! | its queue is full | cluster, here | cluster, here | cluster, here |
 //! | is slowed down, so that a prompt so long comes late, and sooner elsewhere | cluster if it begins at once, here, cluster | as interactive | cluster, here |
 //! | is too busy for this request (see [`offload`](crate::offload)) | cluster if it begins at once, here, cluster | as interactive | cluster, here |
+//! | runs at under half its usual speed | cluster if it ends sooner, here, cluster | as interactive | cluster, here |
 //! | has freed the model, and lacks the memory to load it | cluster if it begins at once, here, cluster | as interactive | cluster, here |
 //! | is pressured (hot, short of memory, busy with a person) | here, cluster | cluster, here | cluster, here (which refuses) |
 //! | is asleep soon (on its battery) | here, cluster | cluster, here | cluster, here (which refuses) |
@@ -16,6 +17,7 @@
 //! | is drained, and the context is long | cluster if it begins at once, here, cluster | as interactive | cluster, here |
 //! | is drained, and the model has gone elsewhere | cluster | cluster | cluster |
 //! | has little or no room for the prompt, and another machine has more | cluster, here | cluster, here | cluster, here |
+//! | has an unwell engine, and the list names other machines | cluster, here | cluster, here | cluster, here |
 //! | loads the model, or loads it again | cluster, here (which waits) | cluster, here | cluster, here |
 //! | has not the model | cluster | cluster | cluster |
 //!
@@ -23,7 +25,8 @@
 //! background; without `local`, this engine never gets batch. With no coordinator in reach there is no *cluster*, and
 //! if this engine may not be asked either, the request is refused with the reason.
 
-use pomona_common::{Class, Fallback, Seek, ShedLevel};
+use pomona_common::protocol::illness::{Illness, Symptom};
+use pomona_common::{Class, Fallback, Seek, ShedLevel, limits};
 
 /// A target to ask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,10 +45,12 @@ pub enum LocalModel {
     /// Loaded, but this machine is slowed down so that the prompt comes late (see [`Promptness`](crate::Promptness)).
     Late,
     /// Loaded, but the request should leave (see [`Offloader`](crate::offload::Offloader)), or is long and this node
-    /// drained, or its dormant model has no room.
+    /// drained, or its dormant model has no room, or the engine is slow.
     Busy,
     /// Loaded, but the prompt leaves little or no room for an answer, and another node has a larger context.
     Small,
+    /// Loaded, but the engine is unwell.
+    Unwell,
     /// It is to be loaded, or loaded again: requests wait for it.
     Expected,
     /// Nothing, or other contents under the name, or the request may not be answered here.
@@ -81,6 +86,18 @@ enum Turn {
     Second(&'static str),
     Last(&'static str),
     Never,
+}
+
+/// What an engine's illness makes of a loaded model for a request at its own endpoint; `None` if it changes nothing. A
+/// turn of a conversation that a silent engine has cached goes there, and leaves again at once if a prefill elsewhere is
+/// quicker than the wait.
+pub fn under_illness(illness: Illness, list: &Fallback, cached_tokens: u32) -> Option<LocalModel> {
+    match illness.symptom {
+        _ if illness.wants_trial || !list.has_pools() => None,
+        Symptom::Silent { .. } if cached_tokens as usize >= limits::KV_TRANSFER_TOKENS => None,
+        Symptom::Failing | Symptom::Silent { .. } => Some(LocalModel::Unwell),
+        Symptom::Slow { .. } => Some(LocalModel::Busy),
+    }
 }
 
 /// Orders the targets, best first; those in `avoid`, which failed this answer, come last. Of coordinators the nearest
@@ -124,6 +141,7 @@ fn turn(class: Class, here: LocalModel, shed_level: ShedLevel, local: Option<boo
     match (here, local) {
         (LocalModel::Absent, _) | (_, None) => Turn::Never,
         (LocalModel::Small, Some(_)) => Turn::Last("loaded on this node, with a small context"),
+        (LocalModel::Unwell, Some(_)) => Turn::Last("loaded on this node, whose engine is unwell"),
         // While it loads, a replica elsewhere is sooner.
         (LocalModel::Expected, Some(_)) => Turn::Last("about to be loaded on this node"),
         (_, Some(_)) if is_shedding => Turn::Last("loaded on this node, which sheds work"),
@@ -160,14 +178,14 @@ mod tests {
     #[test]
     fn target_order_matches_the_documented_table() {
         use IngressTarget::{Coordinator, Here as Engine};
-        use LocalModel::{Absent, Busy, Expected, Late, Loaded, Small};
+        use LocalModel::{Absent, Busy, Expected, Late, Loaded, Small, Unwell};
         let cluster = vec![Coordinator(2), Coordinator(3), Coordinator(1)];
         let here_first = [&[Engine], &cluster[..]].concat();
         let here_last = [&cluster[..], &[Engine]].concat();
         let here_second = [&here_last[..], &cluster[..]].concat();
         let (well, shedding) = (&ShedLevel::ALL[..1], &ShedLevel::ALL[1..]);
         // What a machine goes through reaches this decision as a level, a refusal, or a model that is gone.
-        let rows: [Row<'_>; 12] = [
+        let rows: [Row<'_>; 13] = [
             ("well", Loaded, well, &[], [&here_first, &here_first, &here_last]),
             ("full", Loaded, &ShedLevel::ALL, &[Engine], [&here_last; 3]),
             ("slowed down", Late, well, &[], [&here_second, &here_second, &here_last]),
@@ -178,6 +196,7 @@ mod tests {
             ("drained", Loaded, well, &[], [&here_first, &here_first, &here_last]),
             ("drained, and gone", Absent, well, &[], [&cluster; 3]),
             ("small context", Small, &ShedLevel::ALL, &[], [&here_last; 3]),
+            ("unwell", Unwell, &ShedLevel::ALL, &[], [&here_last; 3]),
             ("loads", Expected, &ShedLevel::ALL, &[], [&here_last; 3]),
             ("without", Absent, &ShedLevel::ALL, &[], [&cluster; 3]),
         ];
@@ -192,6 +211,23 @@ mod tests {
                 let is_there = usize::from(here != Absent);
                 assert_eq!(alone.len(), is_there, "{row}: {class}");
             }
+        }
+    }
+
+    #[test]
+    fn an_ill_engine_is_avoided_but_for_trials_its_conversations_and_a_list_without_others() {
+        let (usual, only_local) = (Fallback::of(Class::Interactive), "local".parse().unwrap());
+        let silent = Symptom::Silent { kill_in_s: 30 };
+        for (symptom, wants_trial, list, cached, expected) in [
+            (Symptom::Failing, false, &usual, 9000, Some(LocalModel::Unwell)),
+            (Symptom::Failing, true, &usual, 0, None),
+            (Symptom::Failing, false, &only_local, 0, None),
+            (silent, false, &usual, 500, Some(LocalModel::Unwell)),
+            (silent, false, &usual, 9000, None),
+            (Symptom::Slow { percent: 40 }, false, &usual, 0, Some(LocalModel::Busy)),
+        ] {
+            let illness = Illness { symptom, wants_trial };
+            assert_eq!(under_illness(illness, list, cached), expected, "{illness:?}, {list}, {cached}");
         }
     }
 

@@ -1,5 +1,5 @@
 //! The pure decisions of a node: which targets its ingress asks, which requests leave a laptop, how much time batch
-//! work gets, which KV may be on disk, when its engine may tune itself, whether it is wedged, whether a spoiled
+//! work gets, which KV may be on disk, when its engine may tune itself, whether it is ill or wedged, whether a spoiled
 //! model is loaded again, what a failure of the GPU rules out, when models change places, and how energy is divided.
 //! Time and readings are parameters.
 #![forbid(unsafe_code)]
@@ -9,6 +9,7 @@ pub mod disk_cache;
 pub mod dormancy;
 pub mod energy;
 pub mod gpu_backoff;
+pub mod illness;
 pub mod ingress;
 pub mod offload;
 pub mod pace;

@@ -6,8 +6,12 @@
 //! when it has had nothing to do for long, whether it still makes a token (a *canary*; the resource
 //! limit of mlx-lm #1672 wedges a thread that otherwise lives).
 
+use std::time::Duration;
+
 use pomona_common::{Class, ShedLevel};
 
+/// Time for which a message stays unanswered before the engine counts as silent, unless its steps are that long.
+const SILENCE: Duration = Duration::from_secs(8);
 /// Ticks without a message. Commands are taken between two steps or slices of one. A slice takes some ten milliseconds;
 /// an interactive step is not sliced, and takes seconds for a long prompt and a large model on a CPU, or on a machine
 /// that swaps.
@@ -65,6 +69,8 @@ pub enum Verdict {
 pub struct Watchdog {
     compiles_kernels: bool,
     silent: u32,
+    /// Ticks since the oldest message that it has not answered, outside loads.
+    unanswered: Option<u32>,
     /// `None` until the engine reports it: without the counter it is not judged by it.
     progress: Option<u64>,
     stuck: u32,
@@ -85,7 +91,24 @@ impl Watchdog {
 
     /// The engine said something.
     pub fn heard(&mut self) {
-        self.silent = 0;
+        (self.silent, self.unanswered) = (0, None);
+    }
+
+    /// The engine was asked for its report in this tick.
+    pub fn asked(&mut self) {
+        self.unanswered.get_or_insert(0);
+    }
+
+    /// The time until the kill, if the engine is silent. `longest_step` is what its measured speed lets a step take.
+    pub fn kill_in(&self, longest_step: Duration) -> Option<Duration> {
+        // The tick of the question counts too.
+        let waited = Duration::from_secs(self.unanswered?.saturating_sub(1).into());
+        let left = (self.factor() * MAX_SILENT_TICKS).saturating_sub(self.silent);
+        (waited >= (self.factor() * SILENCE).max(2 * longest_step)).then(|| Duration::from_secs(left.into()))
+    }
+
+    fn factor(&self) -> u32 {
+        if self.compiles_kernels { CUDA_FACTOR } else { 1 }
     }
 
     /// The engine has had work since the last tick, which may have ended already.
@@ -125,6 +148,7 @@ impl Watchdog {
     /// One second of the node's own time went by.
     pub fn tick(&mut self, seen: EngineObservation) -> Verdict {
         self.silent += 1;
+        self.unanswered = self.unanswered.filter(|_| !seen.loads).map(|ticks| ticks + 1);
         // Not taken back when there is nothing to do: an engine that fails at every step ends its work.
         self.stuck += u32::from(seen.works && !seen.loads && self.progress.is_some());
         self.idle = if seen.works || seen.loads { 0 } else { self.idle + 1 };
@@ -133,7 +157,7 @@ impl Watchdog {
         if let Some((_, age)) = &mut self.canary {
             *age += 1;
         }
-        let factor = if self.compiles_kernels { CUDA_FACTOR } else { 1 };
+        let factor = self.factor();
         let (max_stalled, canary_within) = (factor * MAX_STALLED_TICKS, factor * CANARY_WITHIN);
         let max_silent = factor * if seen.loads { MAX_SILENT_TICKS_LOADING } else { MAX_SILENT_TICKS };
         if self.silent > max_silent {
@@ -168,6 +192,30 @@ mod tests {
         EngineObservation { works: false, loads: false, can_sing: true, checks_once: false };
     const WORKING: EngineObservation =
         EngineObservation { works: true, loads: false, can_sing: true, checks_once: false };
+
+    /// The seconds after which an engine that answers nothing counts as silent, and those left until its kill.
+    fn silence(seen: EngineObservation, first_question_s: u64, longest_step_s: u64) -> Option<(u64, u64)> {
+        let mut watchdog = Watchdog::default();
+        (0..u64::from(MAX_SILENT_TICKS)).find_map(|second| {
+            if second >= first_question_s {
+                watchdog.asked();
+            }
+            watchdog.tick(seen);
+            let kill_in = watchdog.kill_in(Duration::from_secs(longest_step_s))?;
+
+            watchdog.heard();
+            assert_eq!(watchdog.kill_in(Duration::ZERO), None, "a message ends the silence");
+            Some((second, kill_in.as_secs()))
+        })
+    }
+
+    #[test]
+    fn an_engine_is_silent_eight_seconds_after_a_question_unless_it_loads_or_has_long_steps() {
+        assert_eq!(silence(WORKING, 0, 1), Some((8, 36)));
+        assert_eq!(silence(IDLE, 4, 1), Some((12, 32)), "an idle laptop asks rarely");
+        assert_eq!(silence(WORKING, 0, 12), Some((24, 20)), "a CPU");
+        assert_eq!(silence(EngineObservation { loads: true, ..WORKING }, 0, 1), None);
+    }
 
     /// Ticks until the verdict is not fine any more.
     fn ticks(

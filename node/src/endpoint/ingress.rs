@@ -26,9 +26,11 @@ use pomona_common::{
     SamplingDefaults, SamplingOverrides, ShedLevel, Slo, SloSet, TextRequest, Truncation,
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
+use pomona_node_decide::ingress::under_illness;
 use pomona_node_decide::offload::{LocalEngine, is_unmarked};
 use pomona_node_decide::turns::is_editor;
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, attempts};
+use pomona_routing::Work;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -209,6 +211,9 @@ impl Ingress {
         if ContextFit::of(request, context).is_poor() && self.coordinators.context(model) > context {
             return LocalModel::Small;
         }
+        if let Some(ill) = self.under_illness(request) {
+            return ill;
+        }
         if self.supervisor.lacks_room_to_wake(model) {
             return LocalModel::Busy;
         }
@@ -218,6 +223,18 @@ impl Ingress {
             return LocalModel::Late;
         }
         LocalModel::Loaded
+    }
+
+    fn under_illness(&self, request: &Request) -> Option<LocalModel> {
+        let illness = self.supervisor.illness()?;
+        under_illness(illness, &self.list(request.class), self.kv_sources.tokens_at(request, self.id))
+    }
+
+    /// The time that a request would take here, if the engine is slow. A fast chip may still beat a healthy slow one.
+    fn time_while_slow(&self, request: &Request) -> Option<Duration> {
+        self.supervisor.illness().filter(|illness| !illness.is_unwell())?;
+        let speed = self.supervisor.model_speed(&request.model)?;
+        Work::of(request).time(&speed, self.kv_sources.tokens_at(request, self.id), 0)
     }
 
     /// Registers a request with the offload rules, which may find this node too busy for it.
@@ -352,6 +369,13 @@ impl Targets for Ingress {
                 // Fails only when this node ends.
                 let _ = instructions.wait_for(|now| now.is_draining).await;
             }
+            IngressTarget::Coordinator(_) => std::future::pending().await,
+        }
+    }
+
+    async fn falls_silent(&self, target: IngressTarget) -> Duration {
+        match target {
+            IngressTarget::Here => self.supervisor.falls_silent().await,
             IngressTarget::Coordinator(_) => std::future::pending().await,
         }
     }

@@ -3,6 +3,7 @@
 
 mod dormancy;
 mod events;
+mod illness;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::device_failures::DeviceFailures;
+use super::diagnosis::Diagnosis;
 use super::engine::Engine;
 use super::health::Health;
 use super::idle_policy::IdlePolicy;
@@ -49,6 +51,7 @@ pub(super) struct Actor {
     kills: Kills,
     self_test: SelfTest,
     health: Health,
+    diagnosis: Diagnosis,
     idle_policy: IdlePolicy,
     status: EngineStatus,
     models: Models,
@@ -96,6 +99,7 @@ impl Actor {
             kills,
             self_test: SelfTest::new(setup.folder),
             health: Health::default(),
+            diagnosis: Diagnosis::default(),
             idle_policy: IdlePolicy {
                 keys: setup.keys,
                 instructions: instructions.clone(),
@@ -254,8 +258,14 @@ impl Actor {
             self.publish();
         }
         let sequence = self.sequences.add(request, events, stop_signal);
+        if self.is_in_doubt() {
+            self.sequences.pass_on_at_first_failure(sequence);
+        }
         self.kills.on_server_work();
         self.sequences.submit(sequence, &mut self.models, self.engine.process());
+
+        self.diagnosis.on_request();
+        self.follow_illness();
     }
 
     /// The first reason for which this node does not take a request.
@@ -368,6 +378,7 @@ impl Actor {
                 is_laptop && self.sequences.is_empty() && self.engine.program() != EngineProgram::Adopted;
             if !may_rest || self.health.wants_laptops_report() {
                 engine.ask_for_report();
+                self.health.on_report_asked();
             }
 
             self.kills.on_engine_alive();
@@ -380,6 +391,7 @@ impl Actor {
                 is_laptop,
             );
         }
+        self.review_illness();
         self.review_dormancy();
         self.sequences.review_parked(&self.models);
         self.models.forget_outdated_failures();
@@ -461,6 +473,7 @@ impl Actor {
     fn publish(&self) {
         self.shared.view.send_modify(|view| {
             self.engine.describe(view);
+            view.illness = self.illness();
             view.gpu_limits = self.device_failures.gpu_limits();
             self.kills.describe(view);
             self.status.describe(view);

@@ -1,21 +1,20 @@
 //! The engine's life: which program runs, when it starts again, and how it ends.
 
-mod crashes;
-
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, SystemTime};
 
+use pomona_admin::node_state::ENGINE_CRASHES;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::EngineEvent;
+use pomona_node_decide::illness::Failures;
 use tokio::time::Instant;
 
 use super::device_failures::DeviceLoss;
 use super::process::{Clearance, EngineProcess, EngineProgram};
 use super::view::EngineView;
 use crate::engines::adopted::GpuLease;
-use crashes::Crashes;
 
 /// First wait before a restart; doubled while the engine dies young.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -43,7 +42,7 @@ pub(super) struct Engine {
     attempted_at: Instant,
     backoff: Duration,
     restart_at: Instant,
-    crashes: Crashes,
+    pub(super) failures: Failures,
 }
 
 /// How a process ended.
@@ -110,7 +109,7 @@ impl Engine {
             attempted_at: Instant::now(),
             backoff: INITIAL_BACKOFF,
             restart_at: Instant::now(),
-            crashes: Crashes::default(),
+            failures: Failures::default(),
         }
     }
 
@@ -155,7 +154,7 @@ impl Engine {
             }
             Err(error) => {
                 tracing::error!(%error, "engine cannot be started");
-                self.crashes.on_crash("at its start".to_owned(), false);
+                self.failures.on_crash("at its start".to_owned(), false);
                 self.back_off();
             }
         }
@@ -190,7 +189,7 @@ impl Engine {
         };
         tracing::info!(to = lease.as_ref().map(|lease| lease.server.as_str()), "the GPU lease changed");
         self.lease = lease;
-        self.crashes = Crashes::default();
+        self.failures = Failures::default();
         self.close();
         true
     }
@@ -237,19 +236,16 @@ impl Engine {
             self.backoff = INITIAL_BACKOFF;
             self.restart_at = Instant::now() + self.backoff;
         } else if let Some(cause) = loss.map(DeviceLoss::crash_cause).or_else(|| exit.crash_cause()) {
-            self.crashes.on_crash(cause, was_answering);
+            // The requests that a hang has hit have left by the time of the kill.
+            self.failures.on_crash(cause, was_answering || exit.was_wedged);
         }
     }
 
     /// Notes that the process has reported, with a model loaded.
     pub(super) fn on_serving(&mut self) {
         if self.attempted_at.elapsed() > STABLE_AFTER {
-            self.crashes.on_stable();
+            self.failures.on_stable();
         }
-    }
-
-    pub(super) fn on_answer(&mut self) {
-        self.crashes.on_answer();
     }
 
     /// Ends the process for good. One with a disk cache may finish its writes before it is dropped, which kills it.
@@ -264,7 +260,10 @@ impl Engine {
     pub(super) fn describe(&self, view: &mut EngineView) {
         view.pid = self.process().and_then(EngineProcess::pid);
         view.protocol = self.process().map(EngineProcess::protocol);
-        view.crashes = self.crashes.verdict();
+        view.crashes = self
+            .failures
+            .lasting_crashes()
+            .map(|(count, cause)| format!("{ENGINE_CRASHES} ({count} times in a row, last {cause})"));
     }
 }
 

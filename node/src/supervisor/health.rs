@@ -1,5 +1,7 @@
 //! The watchdog over a running engine, and its canaries.
 
+use std::time::Duration;
+
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Failure, Request};
@@ -32,6 +34,15 @@ impl Health {
 
     pub(super) fn wants_laptops_report(&self) -> bool {
         self.watchdog.wants_laptops_report()
+    }
+
+    pub(super) fn on_report_asked(&mut self) {
+        self.watchdog.asked();
+    }
+
+    /// The time until the kill, if the engine is silent.
+    pub(super) fn kill_in(&self, longest_step: Duration) -> Option<Duration> {
+        self.watchdog.kill_in(longest_step)
     }
 
     /// Sends a canary if one is due, or kills the engine if it is wedged.

@@ -9,6 +9,7 @@ use pomona_common::Energy;
 use pomona_common::machine::report::MachineReport;
 use pomona_common::unit::{Bytes, Percent};
 use pomona_node_decide::energy::EnergyMeter;
+use pomona_node_decide::illness::slows_laptop;
 use pomona_node_decide::power_saving::PowerSaving;
 use pomona_node_decide::tuning::PowerState;
 use pomona_node_decide::{Scarcity, Warmth};
@@ -38,6 +39,7 @@ struct Read {
     /// `None` before the first reading.
     power_state: Option<PowerState>,
     power_saving: PowerSaving,
+    is_strained: bool,
     /// Source of the latest power that was measured.
     power_source: String,
     family: ProcessTree,
@@ -83,6 +85,7 @@ impl MachineNow {
             warmth: Warmth::of(machine),
             power_state: Some(PowerState::of(machine)),
             power_saving: PowerSaving::of(machine),
+            is_strained: slows_laptop(machine),
             power_source,
             family,
         };
@@ -112,6 +115,11 @@ impl MachineNow {
 
     pub(super) fn power_saving(&self) -> PowerSaving {
         self.read().power_saving
+    }
+
+    /// Whether heat, a build or low-power mode slows the machine.
+    pub(super) fn is_strained(&self) -> bool {
+        self.read().is_strained
     }
 
     /// The processes that work in the engine's place.

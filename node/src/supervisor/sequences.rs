@@ -170,10 +170,25 @@ impl Sequences {
         if active.is_auxiliary() {
             // Only interactive answers count for the gates.
             active.request.class = Class::Background;
+            active.request.hints.can_go_elsewhere = false;
         }
         active.was_paced = self.agent_pace.is_some() && is_agent(&active.request);
         self.active.insert(sequence, active);
         sequence
+    }
+
+    pub(super) fn pass_on_at_first_failure(&mut self, sequence: u64) {
+        if let Some(active) = self.active.get_mut(&sequence) {
+            active.has_met_unwell_engine = true;
+        }
+    }
+
+    /// Grants the answers that the engine has yet to accept, if their routers can move them.
+    pub(super) fn grant_all(&mut self) {
+        self.active
+            .values_mut()
+            .filter(|active| active.request.hints.can_go_elsewhere)
+            .for_each(Active::grant);
     }
 
     /// Gives a sequence to the engine, or leaves it parked until its model is loaded.
@@ -283,8 +298,8 @@ impl Sequences {
         if !may_pass {
             return false;
         }
-        // The model is given up, so its sequences go elsewhere and learn why.
-        if let Some(refusal) = models.refusal(model) {
+        // The sequences of a model that is given up go elsewhere, and learn why.
+        if let Some(refusal) = models.refusal(model).or_else(|| active.passing_on()) {
             self.deliver(sequence, GenerationEvent::Failed(refusal), engine);
         } else if active.retry() {
             self.submit(sequence, models, engine);
@@ -353,7 +368,13 @@ impl Sequences {
     /// Parks sequences for the next engine, and fails those that cannot start again.
     pub(super) fn on_engine_exit(&mut self, was_closed: bool, loss: Option<&DeviceLoss>, limits: &GpuLimits) {
         self.active.retain(|sequence, active| {
-            let survives = match loss.map_or(Blame::Possible, |loss| loss.blame(*sequence)) {
+            let blame = loss.map_or(Blame::Possible, |loss| loss.blame(*sequence));
+            if let Some(failure) = active.passing_on().filter(|_| !was_closed && blame != Blame::Final) {
+                active.notify(GenerationEvent::Failed(failure));
+                return false;
+            }
+
+            let survives = match blame {
                 Blame::Possible => active.await_next_engine(was_closed),
                 Blame::Cleared => active.await_next_engine(true),
                 Blame::Final => false,
@@ -462,6 +483,26 @@ mod tests {
             let active = add(&mut sequences, request());
             active.has_answered = has_answered;
             assert_eq!((0..10).filter(|_| active.retry()).count(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_request_that_met_an_unwell_engine_leaves_at_its_first_failure() {
+        for (has_met_unwell_engine, can_go_elsewhere, leaves) in
+            [(true, true, true), (false, true, false), (true, false, false)]
+        {
+            let (mut sequences, (events, mut sent)) = (sequences(), mpsc::channel(4));
+            let mut request = request();
+            request.hints.can_go_elsewhere = can_go_elsewhere;
+            let sequence = sequences.add(request, events, stop_pair().1);
+            if has_met_unwell_engine {
+                sequences.pass_on_at_first_failure(sequence);
+            }
+
+            sequences.on_engine_exit(false, None, &GpuLimits::default());
+            let is_retryable =
+                matches!(sent.try_recv(), Ok(GenerationEvent::Failed(Failure::ModelNotLoaded { .. })));
+            assert_eq!((is_retryable, sequences.is_empty()), (leaves, leaves));
         }
     }
 

@@ -219,6 +219,11 @@ impl Settings {
         request.hints.has_background_share &= self.shed_level() == ShedLevel::Normal;
     }
 
+    /// Whether the engine rests between steps, during which a chip may lower its clock.
+    pub(super) fn is_paced(&self, is_running_batch: bool) -> bool {
+        (is_running_batch && self.pace < FULL_PACE) || self.agent_pace < FULL_PACE
+    }
+
     /// Whether these settings may stall work of a class in a healthy engine.
     pub(super) fn may_stand(&self, class: Class) -> bool {
         may_stand(class, self.shed_level(), self.pace, self.is_short)

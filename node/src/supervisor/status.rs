@@ -1,6 +1,7 @@
 //! What the engine reports of itself: its work, its memory and its speed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pomona_common::machine::capacity::{EngineCapacity, NodeCapacity};
 use pomona_common::machine::report::EngineReport;
@@ -9,6 +10,9 @@ use pomona_common::{Class, ModelName};
 use tokio::time::Instant;
 
 use super::view::EngineView;
+
+/// However slow a machine is, an interactive step may have about this many prompt tokens, and nothing interrupts it.
+const WHOLE_STEP_TOKENS: u32 = 300;
 
 pub(super) struct EngineStatus {
     report: Option<Arc<EngineReport>>,
@@ -46,6 +50,12 @@ impl EngineStatus {
 
     pub(super) fn speed(&self, model: &ModelName) -> Option<ModelSpeed> {
         self.model_speeds.get(model).copied()
+    }
+
+    /// The time that a step may take on a slow machine. Zero until it is measured.
+    pub(super) fn longest_step(&self) -> Duration {
+        let steps = self.model_speeds.values().filter_map(|speed| speed.prefill_time(0..WHOLE_STEP_TOKENS));
+        steps.max().unwrap_or_default()
     }
 
     pub(super) fn configured_kv_bytes(&self) -> u64 {

@@ -10,6 +10,7 @@ use pomona_common::machine::report::{EngineReport, blocked_text};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::policy::knobs::BATCH_STEP_SHARE;
+use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::RunningPrefill;
@@ -66,6 +67,7 @@ pub(crate) struct EngineView {
     pub(crate) kills: u64,
     /// Says that the engine keeps crashing, and how.
     pub(super) crashes: Option<String>,
+    pub(super) illness: Option<Illness>,
     /// Kills by the system, by the model that is to blame.
     pub(crate) kills_of: BTreeMap<ModelName, u64>,
     /// Cause of the latest kill, by model.
@@ -103,6 +105,7 @@ impl EngineView {
             best_prefill_ms: self.best_prefill_ms.clone(),
             busiest_callers: self.busiest_callers.clone(),
             dormant: self.dormant.keys().cloned().collect(),
+            illness: self.illness,
             default_step_share: Some(BATCH_STEP_SHARE),
             ..NodeFacts::default()
         }

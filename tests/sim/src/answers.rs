@@ -5,6 +5,7 @@ mod migration;
 mod parking;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
@@ -82,6 +83,8 @@ pub trait Targets<P> {
     fn offloads(&self, _place: P, _number: u64) -> bool {
         false
     }
+    /// The node of a target whose engine is silent, and the time until its kill.
+    fn silence(&self, place: P) -> Option<(NodeId, Duration)>;
     /// The request as a target gets it.
     fn prepare(&self, request: &Request, place: P, avoid: &[P]) -> Request;
     /// Best other target for a request that seeks a better one.

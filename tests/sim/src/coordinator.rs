@@ -426,6 +426,12 @@ impl Coordinator {
         report.is_some_and(|(at, _)| awake - at < 1_500)
     }
 
+    /// Whether a node has last reported that its engine is silent.
+    pub fn knows_silent(&self, node: NodeId) -> bool {
+        let illness = self.sessions.get(&node).and_then(|connected| connected.facts.illness);
+        illness.is_some_and(|illness| illness.kill_in().is_some())
+    }
+
     fn signals(&self, now: u64) -> BTreeMap<NodeId, NodeSignals> {
         let awake = self.machine.awake(now);
         let seen = self.sessions.iter().filter_map(|(id, connected)| {
@@ -433,6 +439,9 @@ impl Coordinator {
             let age = report_age(awake - at);
             let mut signals = NodeSignals::of(report, connected.gate_counters.clone(), age);
             (signals.speeds, signals.audience) = (connected.speeds, connected.audience);
+            if let illness @ Some(_) = connected.facts.illness {
+                signals.facts = Arc::new(NodeFacts { illness, ..NodeFacts::default() });
+            }
             Some((*id, signals))
         });
         seen.collect()

@@ -99,6 +99,7 @@ pub struct Node {
     /// Power budget, in watts.
     pub comfort: Option<f64>,
     watchdog: Watchdog,
+    diagnosis: watched::Diagnosis,
     /// Number of wedged engines found.
     pub wedged: u64,
     /// The share of the time for batch, in percent.
@@ -181,6 +182,7 @@ impl Node {
             is_paced: true,
             comfort: None,
             watchdog: Watchdog::default(),
+            diagnosis: watched::Diagnosis::default(),
             wedged: 0,
             pace: 100,
             scarcity: Scarcity::default(),
@@ -239,6 +241,8 @@ impl Node {
         for ((requester, number), mut event) in out {
             if let GenerationEvent::Finished { accounting, .. } = &mut event {
                 accounting.node = Some(self.id);
+                self.diagnosis.failures.on_answer();
+                self.diagnosis.slowness.on_answer();
             }
             match requester {
                 Requester::Coordinator(to) => effects.push(Effect::Send(to, Wire::Event(number, event))),
@@ -317,10 +321,10 @@ impl Node {
             first_tokens,
         }));
         let speeds = NodeMessage::Speeds(self.engine.speeds());
-        let model_speeds = NodeMessage::ModelSpeeds(self.engine.model_speeds());
+        let model_speeds =
+            NodeMessage::ModelSpeeds(self.diagnosis.slowness.correct(self.engine.model_speeds()));
         let capacity = NodeMessage::Capacity(Box::new(self.dormancy.add_to_capacity(self.engine.capacity())));
-        let has_facts = self.reports_use || self.mac.kind.role == pomona_common::MachineRole::Laptop;
-        let facts = has_facts.then(|| NodeMessage::Facts(Box::new(self.facts(now))));
+        let facts = NodeMessage::Facts(Box::new(self.facts(now)));
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
@@ -328,7 +332,7 @@ impl Node {
                 .into_iter()
                 .chain([capacity.clone()])
                 .chain(spent);
-            let messages = facts.clone().into_iter().chain(messages);
+            let messages = [facts.clone()].into_iter().chain(messages);
             effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));
         }
         effects
@@ -499,6 +503,8 @@ impl Node {
         effects.extend(self.pass_on(old.die(), now));
         self.loading.clear();
         self.watchdog = Watchdog::default();
+        self.diagnosis.slowness = Default::default();
+        self.diagnosis.failures.on_crash(String::new(), true);
         effects.extend(self.follow_target(now));
         effects
     }

@@ -470,7 +470,9 @@ impl World {
         };
         let is_made = |node: &&Node| {
             let made = node.engine.makes((Requester::Coordinator(number), answer));
-            made.is_some() && stands(node) && node.machine.runs()
+            // A mute engine may have resumed since the node's last report.
+            let was_silent = self.coordinators[number as usize - 1].knows_silent(node.id);
+            made.is_some() && stands(node) && node.machine.runs() && !was_silent
         };
         if let Some(node) = self.nodes.iter().filter(|node| node.id != to).find(is_made) {
             let (now, node) = (self.now, node.id.short());

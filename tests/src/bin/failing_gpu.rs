@@ -2,7 +2,8 @@
 //!
 //! `POMONA_TEST_GPU_ENGINE` is the engine's command, with a line for each word. While the file that
 //! `POMONA_TEST_GPU_FAULT` names has a number, a request with so many tokens or more meets Metal's error. After
-//! the word `kill`, the engine gets `SIGKILL` instead, as from a system that lacks memory.
+//! the word `kill`, the engine gets `SIGKILL` instead, as from a system that lacks memory. After the word
+//! `crash`, it ends without naming a cause.
 
 use std::io::{self, BufReader};
 use std::os::unix::process::CommandExt;
@@ -37,13 +38,18 @@ fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     while let Some(command) = pomona_wire::read_from::<EngineCommand>(&mut io::stdin())? {
         if let EngineCommand::Start { sequence, request } = &command
             && let Ok(text) = std::fs::read_to_string(&fault)
-            && let Ok(keys) = text.trim_start_matches("kill ").parse()
+            && let Ok(keys) = text.trim_start_matches("kill ").trim_start_matches("crash ").parse()
             && request.length() >= keys
         {
             failed = Some(Launch { sequence: *sequence, queries: QUERIES, keys });
             engine.kill()?;
             if text.starts_with("kill") {
                 Command::new("sh").args(["-c", "kill -KILL $PPID"]).status()?;
+            }
+            if text.starts_with("crash") {
+                let granted = EngineEvent::Sequence { sequence: *sequence, event: GenerationEvent::Granted };
+                pomona_wire::write_to(&mut io::stdout().lock(), &granted)?;
+                return Ok(ExitCode::FAILURE);
             }
             break;
         }

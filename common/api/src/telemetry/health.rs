@@ -1,5 +1,6 @@
 //! A coordinator's view of the cluster's health. Reports alone cannot show an outage, since a lost node sends none.
 
+use pomona_common::protocol::illness::Symptom;
 use pomona_common::{MachineRole, ModelName, NodeId};
 
 #[derive(Debug, Clone)]
@@ -8,6 +9,8 @@ pub struct ClusterHealth {
     /// Models that are expected to answer, but cannot.
     pub unavailable: Vec<ModelName>,
     pub has_leader: bool,
+    /// Raft's term.
+    pub term: u64,
 }
 
 /// A node of the cluster, connected or not.
@@ -22,4 +25,5 @@ pub struct Member {
     pub is_up: bool,
     /// Its absence is an outage.
     pub is_expected: bool,
+    pub illness: Option<Symptom>,
 }

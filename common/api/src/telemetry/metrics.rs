@@ -9,6 +9,7 @@ use pomona_common::machine::capacity::EngineCapacity;
 use pomona_common::machine::conditions::{Conditions, Supply};
 use pomona_common::machine::report::{EngineReport, MachineReport};
 use pomona_common::policy::gate::Gate;
+use pomona_common::protocol::illness::Symptom;
 use pomona_common::protocol::request_outcome::{RequestOutcome, RequestOutcomes};
 
 use crate::telemetry::health::ClusterHealth;
@@ -93,6 +94,7 @@ pub(crate) fn render(scrape: Scrape<'_>) -> String {
 
 fn cluster(out: &mut Samples, health: &ClusterHealth) {
     out.value(&families::HAS_LEADER, &[], f64::from(health.has_leader));
+    out.value(&families::RAFT_TERM, &[], health.term as f64);
     for model in &health.unavailable {
         out.value(&families::MODEL_UNAVAILABLE, &[model.to_string()], 1.0);
     }
@@ -102,6 +104,10 @@ fn cluster(out: &mut Samples, health: &ClusterHealth) {
         out.value(&families::NODE_STATE, &with(&labels, &member.state), 1.0);
         out.value(&families::NODE_UP, &labels, f64::from(member.is_up));
         out.value(&families::NODE_EXPECTED, &labels, f64::from(member.is_expected));
+
+        let is_slow = matches!(member.illness, Some(Symptom::Slow { .. }));
+        out.value(&families::NODE_UNWELL, &labels, f64::from(member.illness.is_some() && !is_slow));
+        out.value(&families::NODE_SLOW, &labels, f64::from(is_slow));
     }
 }
 

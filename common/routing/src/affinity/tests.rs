@@ -245,3 +245,20 @@ fn an_old_system_prompt_makes_only_rack_machines_sources() {
     assert_eq!(sources(SECOND), [node(8), node(1)]);
     assert_eq!(sources(NIGHT), [node(8)]);
 }
+
+#[test]
+fn a_standby_copy_draws_only_a_request_that_leaves_a_silent_engine() {
+    let turn = Request { prompt: (0..4096).collect(), ..Request::new("m".parse().unwrap()) };
+    let (holder, standby, hashes) = (NodeId::from_bits(1), NodeId::from_bits(2), PrefixHashes::of(&turn));
+    let mut affinity = Affinity::default();
+    affinity.note(&hashes, holder, Duration::ZERO);
+    affinity.note_standby(&hashes, standby);
+
+    assert!(!affinity.hits_of(&turn, &hashes, Duration::ZERO).contains_key(&standby));
+    let hits = affinity.hits_of(
+        &crate::Handover::rescue(&turn, holder, Duration::from_secs(30)),
+        &hashes,
+        Duration::ZERO,
+    );
+    assert_eq!(hits[&standby], hits[&holder]);
+}

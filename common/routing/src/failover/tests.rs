@@ -294,3 +294,17 @@ fn new_tokens_restore_the_failovers_unless_engines_died_under_the_answer()
     }
     Ok(())
 }
+
+#[test]
+fn a_request_leaves_a_second_silent_engine_only_after_a_token() {
+    let request = Request { max_tokens: 9, ..Request::new("m".parse().unwrap()) };
+    let mut stream = FailoverStream::new(request, 1, NodeId::from_bits(1));
+    assert!(stream.may_leave_silence());
+
+    stream.leave_silence();
+    stream.failed_over(2, NodeId::from_bits(2));
+    assert!(!stream.may_leave_silence());
+
+    stream.on_event(GenerationEvent::Chunk(Chunk { position: 0, tokens: vec![7], logprobs: Vec::new() }));
+    assert!(stream.may_leave_silence());
+}

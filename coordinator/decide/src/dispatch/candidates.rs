@@ -8,6 +8,7 @@ use pomona_common::{Class, NodeId, Request, Task};
 use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge, hold_back_laptops};
 
 use super::cluster::{Cluster, NodeSnapshot};
+use super::illness::health;
 use super::in_flight::InFlightRequests;
 use super::people::{sequences, sequences_but_batch, slowdown_beside_people};
 use crate::batch_slots::batch_slots;
@@ -39,6 +40,7 @@ impl Cluster<'_> {
                 candidates.push(Candidate {
                     node: node.id,
                     report_age: ReportAge::NOW,
+                    health: health(request, node, PrefixHit::default()),
                     queued: 0,
                     in_flight: 0,
                     rivals: 0,
@@ -98,6 +100,7 @@ impl Cluster<'_> {
         let candidate = Candidate {
             node: node.id,
             report_age: node.report_age,
+            health: health(request, node, hit.copied().unwrap_or_default()),
             queued: node.in_flight.estimate_total(of_model),
             in_flight: node.in_flight.total(),
             rivals,

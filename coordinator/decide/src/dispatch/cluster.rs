@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pomona_common::machine::report::NodeReport;
 use pomona_common::machine::speed::ModelSpeed;
+use pomona_common::protocol::illness::Illness;
 use pomona_common::{Audience, ModelName, NodeId, Request};
 use pomona_routing::ReportAge;
 
@@ -30,6 +31,7 @@ pub struct NodeSnapshot {
     /// `None` before its first report.
     pub report: Option<Arc<NodeReport>>,
     pub report_age: ReportAge,
+    pub illness: Option<Illness>,
     pub in_flight: InFlightRequests,
     /// Requests other than batch that have ended, and that the report may still count.
     pub just_ended: u32,

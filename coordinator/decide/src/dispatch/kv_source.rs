@@ -52,6 +52,8 @@ impl Search<'_> {
         sources: impl IntoIterator<Item = KvSource>,
     ) -> Request {
         let mut request = Request { seek: Seek::Any, ..self.request.clone() };
+        request.hints.can_go_elsewhere = self.can_go_elsewhere(target);
+
         for source in sources {
             // The target would wait for a silent node.
             if source.report_age.is_late() || request.hints.excluded.contains(&source.node) {

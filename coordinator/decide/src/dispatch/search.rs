@@ -1,7 +1,8 @@
 //! Selects the candidates to ask, and their order.
 
 use pomona_common::{Class, NodeId, Request, limits};
-use pomona_routing::{Candidate, Route, route};
+use pomona_routing::failover::MAX_FAILOVERS;
+use pomona_routing::{Candidate, Health, Route, route};
 
 use super::cluster::Cluster;
 
@@ -20,7 +21,14 @@ pub struct Search<'a> {
 
 impl Search<'_> {
     /// The nodes to ask in turn, until one grants the request. Avoided ones come last.
-    pub fn tries(self, candidates: Vec<Candidate>) -> Vec<Route> {
+    pub fn tries(self, mut candidates: Vec<Candidate>) -> Vec<Route> {
+        // A request that has failed once is no trial.
+        for candidate in
+            candidates.iter_mut().filter(|c| c.health == Health::OnTrial && !self.avoid.is_empty())
+        {
+            candidate.health = Health::Unwell;
+        }
+
         let (avoided, fresh): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|candidate| self.avoid.contains(&candidate.node));
         let mut routes = route(&fresh, self.request);
@@ -29,13 +37,22 @@ impl Search<'_> {
         routes
     }
 
+    /// Whether a node may pass the request on. At last it ends with a node's own error, or a job would retry it for ever.
+    pub(super) fn can_go_elsewhere(self, target: NodeId) -> bool {
+        !self.avoid.contains(&target) && self.avoid.len() < MAX_FAILOVERS as usize
+    }
+
     /// Whether a node may take a request from its current target. One that would queue or pause it is no better.
     fn accepts_as_better(self, candidate: &Candidate) -> bool {
         let node = candidate.node;
+        // A colleague's laptop is better than an engine that does not answer at all.
+        let leaves_silent_engine = self.request.hints.prefill_within_ms.is_some();
+
         self.request.seek.node().is_none_or(|warmed| warmed == node)
             && self.ingress != Some(node)
             && !self.avoid.contains(&node)
-            && candidate.is_better(self.request.class)
+            && (candidate.is_better(self.request.class)
+                || (leaves_silent_engine && candidate.begins_at_once()))
     }
 
     fn expects_refusal(self, candidate: &Candidate) -> bool {
@@ -52,6 +69,7 @@ impl Cluster<'_> {
         if search.request.seek.is_optional() {
             candidates.retain(|candidate| search.accepts_as_better(candidate));
             self.keep_timely(search.request, &mut candidates);
+            self.keep_quicker_than_kill(search.request, &mut candidates);
         } else if candidates.iter().all(|candidate| search.expects_refusal(candidate)) {
             let mut planned = self.planned(search.request);
             planned.retain(|planned| candidates.iter().all(|loaded| loaded.node != planned.node));

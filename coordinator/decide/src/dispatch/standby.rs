@@ -1,6 +1,7 @@
 //! Chooses the rack machine that gets the standby copy of a turn.
 
 use pomona_common::machine::conditions::Supply;
+use pomona_common::protocol::illness::Symptom;
 use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{MachineRole, NodeId, Request};
@@ -61,6 +62,7 @@ impl Cluster<'_> {
         has_room
             && node.protocol >= STAGES_SINCE
             && !node.is_outdated
+            && node.illness.is_none_or(|illness| illness.symptom != Symptom::Failing)
             && !is_on_battery(node)
             && !state.availability(node.id, self.now_s).is_draining()
             && state.rank_for(RequestScope::of(turn), node.id, node.audience).is_some()

@@ -1,6 +1,7 @@
 //! Each row of a table changes one cluster of four idle nodes that all have the model.
 
 mod bursts;
+mod illness;
 mod owners;
 mod refusals;
 mod requests;
@@ -95,6 +96,7 @@ impl Scene {
                 stores_model: true,
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
+                illness: None,
                 in_flight: InFlightRequests::default(),
                 just_ended: 0,
                 has_had_people: false,

@@ -92,6 +92,7 @@ impl Observation<'_> {
             other.loaded.contains(model)
                 && other.audience.is_team()
                 && !other.report_age.is_late()
+                && other.facts.illness.is_none()
                 && self.state.shedding(*id).shed_level < ShedLevel::Unload
                 && !self.state.gates.relocates(*id, model, self.now_s)
                 && !self.state.availability(*id, self.now_s).is_draining()

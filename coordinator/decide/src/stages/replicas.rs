@@ -126,6 +126,7 @@ impl Cluster<'_> {
             && ContextFit::of(request, node.context).refusal().is_none();
         let is_free = node.in_flight.but_batch() == 0
             && !node.report_age.is_late()
+            && node.illness.is_none()
             && !state.availability(id, self.now_s).is_draining()
             && !state.gates.relocates(id, &request.model, self.now_s)
             && !state.shedding(id).shed_level.sheds(Class::Background);

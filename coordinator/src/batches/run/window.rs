@@ -48,6 +48,11 @@ fn capacities(
             || state.availability(id, now_s).is_draining()
             || !connected.snapshot().audience.includes(origin)
             || connected.report_age().is_late()
+            || connected
+                .snapshot()
+                .facts
+                .illness
+                .is_some_and(|illness| illness.is_unwell() && !illness.wants_trial)
             || engine.knobs.batch.is_paused();
         let batch = engine.classes.get(&Class::Batch);
         let reported = batch.map_or(0, |batch| batch.running.saturating_add(batch.waiting));

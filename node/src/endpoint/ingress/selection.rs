@@ -159,6 +159,7 @@ impl Selection<'_> {
         let is_here = target == IngressTarget::Here;
         self.entry.locate(if is_here { Location::Local } else { Location::Pending });
         let mut request = Request { seek, ..self.request.clone() };
+        request.hints.can_go_elsewhere = is_here && !self.avoid.contains(&target);
         if seek == Seek::Better {
             request.hints.finish_within_ms = self.finish_within_ms();
         }
@@ -206,11 +207,15 @@ impl Selection<'_> {
         Some(pomona_dispatch::ask_within(session, id, request, timeout).await)
     }
 
-    /// The owner's bound on the request's time elsewhere. None holds on a drained node, nor for a prompt that is late.
+    /// The bound on the request's time elsewhere: its owner's, or a slow engine's own time. None holds on a drained node or a silent engine, nor for a
+    /// prompt that is late.
     fn finish_within_ms(&self) -> Option<u32> {
-        let within = self.entry.finish_within_ms()?;
+        let own_time =
+            self.ingress.time_while_slow(self.request).and_then(|time| time.as_millis().try_into().ok());
+        let within = self.entry.finish_within_ms().or(own_time)?;
         let is_drained = self.ingress.instructions.borrow().is_draining;
-        if is_drained || self.ingress.here(self.request) == LocalModel::Late {
+        let is_silent = self.request.hints.prefill_within_ms.is_some();
+        if is_drained || is_silent || self.ingress.here(self.request) == LocalModel::Late {
             return None;
         }
         Some(within)

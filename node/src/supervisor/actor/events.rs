@@ -56,7 +56,10 @@ impl Actor {
                 self.reconcile();
                 self.publish();
             }
-            EngineEvent::Steadiness(percent) => self.status.on_steadiness(percent),
+            EngineEvent::Steadiness(percent) => {
+                self.status.on_steadiness(percent);
+                self.diagnosis.on_steadiness(percent);
+            }
             EngineEvent::Prompt(step) => self.shared.prompts.note_step(&step),
             EngineEvent::Admitted(sequence) => {
                 self.sequences.on_slot(sequence, &self.shared.machine);
@@ -65,7 +68,7 @@ impl Actor {
             // The event that follows either publishes the view.
             EngineEvent::Capacity(capacity) => self.status.on_capacity(capacity),
             EngineEvent::LimitedContexts(contexts) => self.device_failures.on_limited_contexts(contexts),
-            EngineEvent::Speeds(speeds) => self.status.on_speeds(speeds),
+            EngineEvent::Speeds(speeds) => self.status.on_speeds(self.diagnosis.correct(speeds)),
             EngineEvent::Serves(pid) => {
                 self.check_server();
                 let suspect = self.models.suspect(self.status.report(), true);
@@ -138,6 +141,7 @@ impl Actor {
         self.device_failures.on_limited_contexts(BTreeMap::new());
         let limits = self.device_failures.gpu_limits();
         self.status.on_engine_exit();
+        self.diagnosis.on_engine_exit();
         self.models.on_engine_exit();
         self.sequences.fail_where(|request| kill_blame.failure_of(request, &limits));
         self.sequences.on_engine_exit(exit.was_closed, loss.as_ref(), &limits);
@@ -213,9 +217,7 @@ impl Actor {
             self.health.on_canary_event(&event, &mut self.engine, &self.models);
             return;
         }
-        if matches!(event, GenerationEvent::Finished { .. }) {
-            self.engine.on_answer();
-        }
+        self.note_outcome(sequence, &event);
         // The echo engine has no queue, so it admits what it grants.
         if matches!(event, GenerationEvent::Granted)
             && matches!(self.engine.program(), EngineProgram::Echo { .. })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
-use pomona_common::{Accounting, ModelName, NodeId, Request, Task, limits};
+use pomona_common::{Accounting, Failure, ModelName, NodeId, Request, Task, limits};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -33,6 +33,8 @@ pub(super) struct Active {
     pub(super) was_paced: bool,
     /// Whether the engine got it although its model was closed for a switch.
     pub(super) is_latecomer: bool,
+    /// Whether the engine was unwell before the request came, so that a failure is not held against the request.
+    pub(super) has_met_unwell_engine: bool,
     events: mpsc::Sender<GenerationEvent>,
     is_granted: bool,
     /// Only the last event is still needed.
@@ -73,6 +75,7 @@ impl Active {
             has_answered: false,
             was_paced: false,
             is_latecomer: false,
+            has_met_unwell_engine: false,
             events,
             is_granted: false,
             is_stopped: false,
@@ -223,6 +226,12 @@ impl Active {
         }
         self.grant();
         true
+    }
+
+    /// The failure that sends it to another node instead of a retry here. If there is none, its router brings it back.
+    pub(super) fn passing_on(&self) -> Option<Failure> {
+        (self.has_met_unwell_engine && !self.has_answered && self.request.hints.can_go_elsewhere)
+            .then(|| Failure::not_loaded(&self.request.model, "its engine keeps failing"))
     }
 
     /// Accepts the sequence, whenever the engine can take it.

@@ -2,7 +2,7 @@
 
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Class, NodeId, Request, Reuse, Seek, ShedLevel, limits};
-use pomona_routing::{FailoverStream, WarmUp};
+use pomona_routing::{FailoverStream, Handover, WarmUp};
 
 use super::{Answer, Effect, MAX_MIGRATIONS, Stage, Targets};
 
@@ -16,6 +16,7 @@ pub(super) struct Search<P> {
     at: u64,
     /// Whether its only reason is a late first token.
     is_late: bool,
+    is_rescue: bool,
     /// For a warm-up: the tokens of the answer that it covers.
     warm_up: Option<usize>,
     /// The node that has granted the warm-up.
@@ -23,7 +24,8 @@ pub(super) struct Search<P> {
 }
 
 impl<P: Copy + Eq> Answer<P> {
-    /// Asks a better target to take over if this one sheds the answer, starts it late, or is slow at a job's line.
+    /// Asks a better target to take over if this one sheds the answer, is silent, starts it late, or is slow at a
+    /// job's line.
     pub(super) fn look_for_better(
         &mut self,
         number: u64,
@@ -58,15 +60,18 @@ impl<P: Copy + Eq> Answer<P> {
         };
         if !is_shed && let Some((place, node)) = places.faster(relay.rest(), source) {
             let sent = Request { seek: Seek::At(node), ..places.prepare(relay.rest(), place, &[source]) };
-            self.better = Some(Search { place, at: now, is_late: false, warm_up: None, node: None });
+            self.better =
+                Some(Search { place, at: now, is_late: false, is_rescue: false, warm_up: None, node: None });
             *asking += 1;
             places.chosen(place, &sent);
             return vec![Effect::Open(place, number, Box::new(sent))];
         }
-        if !is_shed && (is_batch || !relay.is_silent() || !places.comes_late(number)) {
-            return Vec::new();
-        }
-        let next = self.handover.next_request(relay.rest());
+        let is_late = !is_batch && relay.is_silent() && places.comes_late(number);
+        let next = match places.silence(source).filter(|_| relay.may_leave_silence()) {
+            Some((node, kill_in)) => Handover::rescue(relay.rest(), node, kill_in),
+            None if is_shed || is_late => self.handover.next_request(relay.rest()),
+            None => return Vec::new(),
+        };
         let Some(place) = places.better(&next, source) else {
             self.handover.on_refused();
             return Vec::new();
@@ -74,7 +79,8 @@ impl<P: Copy + Eq> Answer<P> {
         self.better = Some(Search {
             place,
             at: now,
-            is_late: !is_shed,
+            is_late: is_late && !is_shed,
+            is_rescue: next.hints.prefill_within_ms.is_some(),
             warm_up: next.task.is_warm_up().then_some(next.resume.len()),
             node: None,
         });
@@ -114,6 +120,9 @@ impl<P: Copy + Eq> Answer<P> {
             (None, _) => {
                 // The new target has granted it: now leave the old one.
                 relay.migrate();
+                if search.is_rescue {
+                    relay.leave_silence();
+                }
                 relay.failed_over(place, node);
                 (self.stage, self.maker) = (Stage::Revision(place), Some(node));
                 self.handover = Default::default();

@@ -53,6 +53,7 @@ impl Coordinator {
     fn may_take(&self, id: NodeId, connected: &Connected, request: &Request, now_s: u64) -> bool {
         let (state, model) = (&self.state, &request.model);
         !state.is_personal(id)
+            && connected.facts.illness.is_none()
             && state.rank_for(RequestScope::of(request), id, connected.audience).is_some()
             && !state.availability(id, now_s).is_draining()
             && !state.sheds(id)

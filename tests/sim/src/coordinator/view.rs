@@ -54,6 +54,7 @@ impl View<'_> {
                 stores_model: connected.stored.iter().any(|record| record.name == request.model),
                 report: connected.report.as_ref().map(|(_, report)| report.clone()),
                 report_age: connected.report_age(awake),
+                illness: connected.facts.illness,
                 in_flight: connected.in_flight(*id, &in_flight),
                 just_ended: self.just_ended(*id),
                 has_had_people: connected.people_seen_at.is_some_and(is_recent),
@@ -81,7 +82,7 @@ impl View<'_> {
         let by_load = by_load.filter(|_| request.class != Class::Batch);
         let hits = match by_load {
             Some(_) => self.warm(request),
-            None => self.coordinator.affinity.hits(request.class, &PrefixHashes::of(request), now),
+            None => self.coordinator.affinity.hits_of(request, &PrefixHashes::of(request), now),
         };
         let candidates = cluster.worth_asking(search, cluster.candidates(request, &hits));
         match by_load {
@@ -104,7 +105,7 @@ impl View<'_> {
     /// The connected nodes from which `target` may fetch a request's KV, best first.
     fn kv_sources(&self, cluster: &Cluster<'_>, request: &Request, target: NodeId) -> Vec<KvSource> {
         let (affinity, now) = (&self.coordinator.affinity, Duration::from_millis(self.now));
-        let find = |id: NodeId| cluster.nodes.iter().find(|node| node.id == id);
+        let find = |id: NodeId| cluster.nodes.iter().find(|node| node.id == id && self.silence(id).is_none());
         let sources = if self.coordinator.by_load.is_some() {
             by_load::kv_sources(affinity, request, Some(target), now)
         } else {
@@ -153,6 +154,13 @@ impl Targets<NodeId> for View<'_> {
 
     fn shed_level(&self, place: NodeId) -> ShedLevel {
         self.coordinator.state.shedding(place).shed_level
+    }
+
+    fn silence(&self, place: NodeId) -> Option<(NodeId, Duration)> {
+        // Other routers move nothing.
+        let connected =
+            self.coordinator.sessions.get(&place).filter(|_| self.coordinator.router.is_none())?;
+        Some((place, connected.facts.illness?.kill_in()?))
     }
 
     fn prepare(&self, request: &Request, place: NodeId, avoid: &[NodeId]) -> Request {

@@ -125,6 +125,7 @@ impl Node {
             id: self.id,
             now: self.clock(now),
             shed_level: self.shedding.1.shed_level,
+            illness: self.illness(now),
             loaded: self
                 .engine
                 .models()

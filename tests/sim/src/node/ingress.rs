@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pomona_common::protocol::illness::Illness;
 use pomona_common::{Fallback, ModelName, NodeId, Request, Seek, ShedLevel};
+use pomona_node_decide::ingress::under_illness;
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel, Reachable, attempts};
 
 use super::offload::Offload;
@@ -21,6 +23,7 @@ pub(super) struct View<'a> {
     pub(super) now: Duration,
     pub(super) offload: Option<&'a Offload>,
     pub(super) shed_level: ShedLevel,
+    pub(super) illness: Option<Illness>,
     pub(super) loaded: BTreeSet<ModelName>,
     pub(super) expected: BTreeSet<ModelName>,
     pub(super) reachable: Vec<u64>,
@@ -38,6 +41,10 @@ pub(super) struct View<'a> {
 
 impl View<'_> {
     fn places(&self, request: &Request, avoid: &[IngressTarget]) -> Vec<Attempt> {
+        let list = Fallback::of(request.class);
+        let cached = || self.offload.map_or(0, |offload| offload.tokens_at(request, self.id, self.now));
+        let ill = self.illness.and_then(|illness| under_illness(illness, &list, cached()));
+
         let here = match &request.model {
             model if self.loaded.contains(model) && self.is_busy => LocalModel::Busy,
             model if self.loaded.contains(model) && self.is_late => LocalModel::Late,
@@ -45,9 +52,9 @@ impl View<'_> {
             model if self.expected.contains(model) => LocalModel::Expected,
             _ => LocalModel::Absent,
         };
+        let here = ill.filter(|_| self.loaded.contains(&request.model)).unwrap_or(here);
         let reachable: Vec<Reachable> =
             self.reachable.iter().map(|number| Reachable { number: *number, rtt_us: 0 }).collect();
-        let list = Fallback::of(request.class);
         attempts(request.class, here, self.shed_level, &list, &reachable, avoid)
     }
 }
@@ -72,6 +79,11 @@ impl Targets<IngressTarget> for View<'_> {
 
     fn offloads(&self, place: IngressTarget, number: u64) -> bool {
         place == IngressTarget::Here && self.surplus.contains(&number)
+    }
+
+    fn silence(&self, place: IngressTarget) -> Option<(NodeId, Duration)> {
+        let illness = self.illness.filter(|_| place == IngressTarget::Here)?;
+        Some((self.id, illness.kill_in()?))
     }
 
     fn prepare(&self, request: &Request, place: IngressTarget, _avoid: &[IngressTarget]) -> Request {

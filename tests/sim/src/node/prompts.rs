@@ -38,11 +38,11 @@ impl Node {
         }
     }
 
-    /// Whether a request may leave although the node is awake and has the model: by the Mac's true speed its prefill
-    /// takes over `SLOWED_MS` longer than usual, now or when the steps ran that the node goes by.
+    /// Whether a request may leave although the node is awake and has the model: its engine is ill, or by the Mac's
+    /// true speed its prefill takes over `SLOWED_MS` longer than usual, now or when the steps ran that the node goes by.
     pub(super) fn may_leave(&self, number: u64, asked: &Request, now: u64) -> bool {
         let Slowdown { usual_ms, times } = self.true_slowdown(number, asked, now);
-        usual_ms * (times - 1.0) > SLOWED_MS
+        usual_ms * (times - 1.0) > SLOWED_MS || self.illness(now).is_some()
     }
 
     pub(super) fn true_slowdown(&self, number: u64, asked: &Request, now: u64) -> Slowdown {

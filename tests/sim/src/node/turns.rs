@@ -119,7 +119,12 @@ impl Node {
 
     pub(super) fn facts(&self, now: u64) -> NodeFacts {
         let uses = self.reports_use.then(|| self.turns.turns.uses(self.clock(now)));
-        NodeFacts { uses, dormant: self.dormancy.asleep.clone(), ..NodeFacts::default() }
+        NodeFacts {
+            uses,
+            illness: self.illness(now),
+            dormant: self.dormancy.asleep.clone(),
+            ..NodeFacts::default()
+        }
     }
 
     fn submit(&mut self, asker: Asker, request: Request) -> Option<GenerationEvent> {

@@ -1,5 +1,9 @@
 //! A node's watch over its engine, as `node/src/supervisor/health.rs`.
 
+use std::time::Duration;
+
+use pomona_common::protocol::illness::Illness;
+use pomona_node_decide::illness::{Failures, Slowness, Trials, slows_laptop, symptom};
 use pomona_node_decide::watchdog::{EngineObservation, Verdict, may_stand};
 
 use super::{Effect, Node};
@@ -8,9 +12,38 @@ use crate::engine::Wedged;
 /// The number of every canary: it makes its token at once, or never.
 const CANARY: u64 = 1;
 
+#[derive(Default)]
+pub(super) struct Diagnosis {
+    pub(super) failures: Failures,
+    pub(super) slowness: Slowness,
+    trials: Trials,
+}
+
 impl Node {
+    pub fn illness(&self, now: u64) -> Option<Illness> {
+        let Diagnosis { failures, slowness, trials } = &self.diagnosis;
+        let symptom = symptom(self.watchdog.kill_in(Duration::ZERO), failures, slowness)?;
+        Some(trials.illness(symptom, self.clock(now)))
+    }
+
+    fn diagnose(&mut self, now: u64) {
+        let at = self.clock(now);
+        let is_laptop = self.mac.kind.role == pomona_common::MachineRole::Laptop;
+        let is_paced = self.pace < 100 && self.engine.of_class(pomona_common::Class::Batch) > 0;
+        if is_laptop && (is_paced || slows_laptop(&self.mac.report())) {
+            self.diagnosis.slowness.excuse(at);
+        }
+        self.diagnosis.slowness.note_steps(self.engine.speeds().steps_percent, at);
+
+        let is_idle = self.loading.is_empty() && self.engine.asked().next().is_none();
+        let is_ill = self.illness(now).is_some();
+        self.diagnosis.trials.observe(is_ill, is_idle, at);
+    }
+
     /// Runs once a second; restarts a wedged engine.
     pub(super) fn watch(&mut self, now: u64) -> Vec<Effect> {
+        self.diagnose(now);
+        self.watchdog.asked();
         if self.engine.sends_reports() {
             self.watchdog.heard();
             self.watchdog.progress(self.engine.steps);

@@ -56,6 +56,28 @@ fn only_wedged_engines_are_restarted() {
 }
 
 #[test]
+fn answers_leave_a_silent_engine_long_before_its_kill() {
+    for seed in 0..10 {
+        let mut world = busy(seed);
+        world.at(11_000, Action::Ask(Id::Node(LAPTOP), request(model(0), Class::Interactive, 2_000)));
+        world.at(12_000, Action::Wedge(LAPTOP, Some(Wedged::Mute)));
+        let is_ill = |world: &World| world.nodes[LAPTOP].illness(world.now).is_some();
+        let answers = |world: &World| world.nodes[LAPTOP].engine.asked().count();
+
+        world.run_until(18_000);
+        assert_eq!((is_ill(&world), answers(&world) > 0), (false, true), "seed {seed}");
+        world.run_until(30_000);
+        assert_eq!((is_ill(&world), answers(&world)), (true, 0), "seed {seed}");
+
+        world.at(30_000, Action::Wedge(LAPTOP, None));
+        world.run_until(33_000);
+        assert!(!is_ill(&world), "seed {seed}");
+        world.run_until(250_000);
+        all_finished(&world, seed);
+    }
+}
+
+#[test]
 fn battery_depletion_loses_no_response() {
     for seed in 0..10 {
         let mut world = busy(seed);

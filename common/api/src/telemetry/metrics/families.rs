@@ -32,6 +32,8 @@ families! {
         "1 while this endpoint is ready and no model is unavailable.";
     HAS_LEADER = GAUGE "pomona_has_leader" []
         "1 while this coordinator knows a leader, and reaches a majority that can vote.";
+    RAFT_TERM = GAUGE "pomona_raft_term" []
+        "Raft's term at this coordinator. It grows with every election.";
     MODEL_UNAVAILABLE = GAUGE "pomona_model_unavailable" [model]
         "Always 1. Lists the models that are expected to answer, but cannot.";
     FIRST_BYTE_SECONDS = HISTOGRAM "pomona_first_byte_seconds" [class]
@@ -58,6 +60,10 @@ families! {
         "1 while the member's reports reach this coordinator on time.";
     NODE_EXPECTED = GAUGE "pomona_node_expected" [node name role]
         "1 if the member's absence is an outage.";
+    NODE_UNWELL = GAUGE "pomona_node_unwell" [node name role]
+        "1 while the member's engine crashes, fails its steps or does not respond.";
+    NODE_SLOW = GAUGE "pomona_node_slow" [node name role]
+        "1 while the member's engine runs at under half its usual speed, unless a laptop's heat or build explains that.";
     NODE_REQUEST_OUTCOMES_TOTAL = COUNTER "pomona_node_request_outcomes_total" [node name class outcome]
         "Requests that have ended at the node's own endpoint, as it reports them to coordinators.";
     NODE_REPORT_AGE_SECONDS = GAUGE "pomona_node_report_age_seconds" [node name]

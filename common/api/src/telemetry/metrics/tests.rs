@@ -66,9 +66,10 @@ fn samples_have_help_and_escaped_labels() {
 fn a_lost_member_is_listed_without_a_report() {
     let node = NodeId::from_bits(7);
     let (name, state) = ("mini".to_owned(), "lost".to_owned());
-    let member = Member { node, name, role: MachineRole::Rack, state, is_up: false, is_expected: true };
+    let member =
+        Member { node, name, role: MachineRole::Rack, state, is_up: false, is_expected: true, illness: None };
     let unavailable = vec!["large".parse().unwrap()];
-    let health = Some(ClusterHealth { members: vec![member], unavailable, has_leader: true });
+    let health = Some(ClusterHealth { members: vec![member], unavailable, has_leader: true, term: 4 });
 
     let ingress = IngressStats::default();
     let text = render(Scrape { reports: &[], ingress: &ingress, usage_lost: 0, is_ready: true, health });
@@ -79,7 +80,9 @@ fn a_lost_member_is_listed_without_a_report() {
         format!("pomona_node_up{{{labels}}} 0"),
         format!("pomona_node_expected{{{labels}}} 1"),
         r#"pomona_model_unavailable{model="large"} 1"#.to_owned(),
+        format!("pomona_node_unwell{{{labels}}} 0"),
         "pomona_has_leader 1".to_owned(),
+        "pomona_raft_term 4".to_owned(),
         "pomona_ready 0".to_owned(),
     ] {
         assert!(text.lines().any(|other| other == line), "{line} in\n{text}");

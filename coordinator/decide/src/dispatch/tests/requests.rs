@@ -49,8 +49,12 @@ fn a_node_gets_no_seek_and_pools_only_with_a_source_of_kv() {
     let mut scene = Scene::seeking_better();
     scene.request.pools = Pools::only([MachineRole::Rack]);
     scene.request.hints.kv_source = Some(SPARE);
-    let with_source = Request { seek: Seek::Any, ..scene.request.clone() };
+    let mut with_source = Request { seek: Seek::Any, ..scene.request.clone() };
+    with_source.hints.can_go_elsewhere = true;
     assert_eq!(scene.sent(), with_source);
+
     scene.nodes.retain(|node| node.id != SPARE);
-    assert_eq!(scene.sent(), plain_request());
+    let mut without_source = plain_request();
+    without_source.hints.can_go_elsewhere = true;
+    assert_eq!(scene.sent(), without_source);
 }

@@ -60,6 +60,7 @@ impl Scene {
                 stores_model: true,
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
+                illness: None,
                 in_flight: InFlightRequests::default(),
                 just_ended: 0,
                 has_had_people: false,
