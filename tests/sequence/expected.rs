@@ -210,6 +210,8 @@ impl Expected {
             | Kind::FailGpu
             | Kind::RecoveredCopy
             | Kind::LoseDatabases
+            | Kind::FreezeEngine
+            | Kind::CutFollower
             | Kind::SignalCommand => {}
         }
         if step.kind.changes_members() {

@@ -14,6 +14,7 @@ mod failure;
 mod faults;
 mod former_coordinator;
 mod gpu;
+mod half_alive;
 mod isolation;
 mod jobs;
 mod owners;

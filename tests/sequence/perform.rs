@@ -9,7 +9,8 @@ use crate::failure::{Outcome, fail, wait_for};
 use crate::step::{Kind, MODELS, Step, key_name, machine_name};
 use crate::world::World;
 use crate::{
-    chats, checks, faults, former_coordinator, gpu, jobs, owners, recovered_copy, refusals, replicas,
+    chats, checks, faults, former_coordinator, gpu, half_alive, jobs, owners, recovered_copy, refusals,
+    replicas,
 };
 
 /// Longer than the silence after which a node is lost.
@@ -87,6 +88,7 @@ pub(crate) fn perform(world: &mut World, expected: &Expected, step: &Step) -> Ou
         Kind::FormerCoordinator => return former_coordinator::returns(world, expected, step),
         Kind::RecoveredCopy => return recovered_copy::appears(world, expected, step),
         Kind::LoseDatabases => return replicas::lose_databases(world, expected, step),
+        Kind::FreezeEngine | Kind::CutFollower => return half_alive::inject(world, expected, step),
         Kind::FailGpu => return gpu::fails_once(world, expected, step),
         Kind::GoPrivate => return owners::go_private(world, expected, step),
         Kind::Submit | Kind::SubmitWithKey => return jobs::submit(world, expected, step),

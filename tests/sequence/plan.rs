@@ -65,12 +65,14 @@ fn insert_fault(steps: &mut Vec<Step>, kind: Kind, random: &mut Random) {
     }
     // Only three coordinators leave a survivor, and few plans have them.
     let has_three = |(_, expected): &(usize, Expected)| expected.coordinator_count() == MAX_COORDINATORS;
-    if matches!(kind, Kind::LoseQuorum | Kind::LoseDatabases) && moments.iter().any(has_three) {
+    if matches!(kind, Kind::LoseQuorum | Kind::LoseDatabases | Kind::CutFollower)
+        && moments.iter().any(has_three)
+    {
         moments.retain(has_three);
     }
-    // A copy has notices only for other coordinators.
+    // A copy has notices only for other coordinators, and a lone one is no follower.
     let has_several = |(_, expected): &(usize, Expected)| expected.coordinator_count() > 1;
-    if kind == Kind::RecoveredCopy && moments.iter().any(has_several) {
+    if matches!(kind, Kind::RecoveredCopy | Kind::CutFollower) && moments.iter().any(has_several) {
         moments.retain(has_several);
     }
     if !moments.is_empty() {
@@ -185,6 +187,7 @@ fn is_allowed(expected: &Expected, kind: Kind) -> bool {
         Kind::RemoveModel | Kind::KillAll => are_all_present,
         Kind::JumpClock | Kind::CutPower | Kind::FillDisk | Kind::FormerCoordinator => are_all_present,
         Kind::FailGpu | Kind::RecoveredCopy | Kind::LoseDatabases => is_calm,
+        Kind::FreezeEngine | Kind::CutFollower => is_calm,
         // A machine has to be left that can report it.
         Kind::LoseQuorum => are_all_present && expected.machines.len() > coordinators.min(2),
         Kind::Drain | Kind::Backup | Kind::SwitchOff | Kind::FallAsleep | Kind::GoPrivate | Kind::Stall => {
@@ -239,6 +242,7 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
         | Kind::LoseQuorum
         | Kind::FormerCoordinator
         | Kind::RecoveredCopy
+        | Kind::CutFollower
         | Kind::LoseDatabases => expected.present(|part| part == Part::Coordinator),
         Kind::Evict => expected.present(|part| part == Part::Rented),
         Kind::Drain
@@ -252,7 +256,7 @@ fn subjects(expected: &Expected, kind: Kind) -> Vec<usize> {
             let keeps_quorum = expected.coordinator_count() == MAX_COORDINATORS;
             expected.present(|part| keeps_quorum || part != Part::Coordinator)
         }
-        Kind::GoPrivate | Kind::FailGpu => expected.team(),
+        Kind::GoPrivate | Kind::FailGpu | Kind::FreezeEngine => expected.team(),
         Kind::Uncordon => Vec::from_iter(expected.drained),
         Kind::Return => Vec::from_iter(expected.away),
         Kind::Restore => Vec::from_iter(expected.backup.as_ref().map(|backup| backup.0)),

@@ -64,10 +64,14 @@ pub(crate) enum Kind {
     RecoveredCopy,
     /// A coordinator's databases are deleted or damaged, so it refuses to start until it is restored.
     LoseDatabases,
+    /// A machine's engine stands still until `doctor` names it, while its node runs.
+    FreezeEngine,
+    /// A coordinator, if possible a follower, loses its link for longer than an election's timeout.
+    CutFollower,
 }
 
 /// The kinds that every plan has once. Each ends with its remedy, so it changes nothing that an operator expects.
-pub(crate) const FAULTS: [Kind; 11] = [
+pub(crate) const FAULTS: [Kind; 13] = [
     Kind::LoseQuorum,
     Kind::JumpClock,
     Kind::CutPower,
@@ -79,6 +83,8 @@ pub(crate) const FAULTS: [Kind; 11] = [
     Kind::FailGpu,
     Kind::RecoveredCopy,
     Kind::LoseDatabases,
+    Kind::FreezeEngine,
+    Kind::CutFollower,
 ];
 
 /// Every other kind with its weight in a draw. Kinds that need an earlier step weigh more.
@@ -167,6 +173,7 @@ impl Kind {
                 | Self::FailGpu
                 | Self::RecoveredCopy
                 | Self::LoseDatabases
+                | Self::CutFollower
         )
     }
 }
