@@ -77,6 +77,7 @@ class Fleet:
             "PACE_SPEED": str(self._pace),
             "PACE_LOG": str(folder / "pace"),
             "PACE_FREE": str(folder / "free"),
+            "PACE_CRASH": str(folder / "crash"),
         }
         if not machine.has_device_log:
             variables["NULL_METAL_LOG"] = "/dev/null"

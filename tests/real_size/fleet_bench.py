@@ -7,6 +7,7 @@ import time
 import traceback
 from pathlib import Path
 
+import illness
 import laptop_idle
 import laptop_load
 import recovery
@@ -23,7 +24,7 @@ from simulator import Libraries
 CASES = {
     "cluster": lambda product: throughput.cases(product) | team_day.cases(product),
     "sharing": lambda product: shared_gpu.cases(product) | shared_fleet.cases(product),
-    "recovery": recovery.cases,
+    "recovery": lambda product: recovery.cases(product) | illness.cases(product),
     "network": lambda product: uplink.cases(product) | shared_prefill.cases(product),
     "laptop": lambda product: laptop_idle.cases(product) | laptop_load.cases(product),
 }
@@ -37,7 +38,7 @@ def main() -> None:
     parser.add_argument("--build", type=Path, required=True, help="folder for the compiled device")
     parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this")
     arguments = parser.parse_args()
-    if arguments.benchmark in ("network", "laptop"):
+    if arguments.benchmark in ("recovery", "network", "laptop"):
         sites.restart_in_own_network()
 
     build = arguments.build.resolve()

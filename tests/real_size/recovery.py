@@ -54,6 +54,13 @@ def pauses_at_a_dead_mac(product: Product) -> list[float]:
     return pauses
 
 
+def add_two_coordinators(fleet: Fleet) -> None:
+    for _ in range(2):
+        _, node = fleet.add_stopped(Machine("rack", M4, {}))
+        fleet.join(node, fleet.first.command("coordinator", "add"))
+        node.launch("up")
+
+
 def leader_of_three(fleet: Fleet) -> Node | None:
     time.sleep(1)
     coordinators = fleet.json("coordinator", "list")
@@ -65,10 +72,7 @@ def leader_of_three(fleet: Fleet) -> Node | None:
 def waits_at_a_dead_leader(product: Product) -> list[float]:
     """An operator changes a knob on another coordinator's machine, right after the kill."""
     with started(product, [Machine("rack", M4, {})], PACE) as fleet:
-        for _ in range(2):
-            _, node = fleet.add_stopped(Machine("rack", M4, {}))
-            fleet.join(node, fleet.first.command("coordinator", "add"))
-            node.launch("up")
+        add_two_coordinators(fleet)
 
         waits = []
         for sample in range(SAMPLES):

@@ -25,6 +25,7 @@ const BALANCED_JOBS: [&str; 8] = [
     "100 lines on Ultra+M4",
     "2,000 lines on Ultra+M4",
 ];
+const NFT: &str = "/usr/sbin/nft";
 const JOB_S: &str = "job, s";
 
 /// A case, the case that it is compared with, their figure, and the largest ratio.
@@ -45,6 +46,10 @@ const BESIDE_OVER_IDLE: [(&str, Bound); 3] = [
     ("editor's first token, s", Bound::AtMost(1.15)),
 ];
 
+/// The cases of `tests/real_size/illness.py`, and the limit of their largest sample.
+const ILLNESS_LIMITS: [(&str, f64); 3] =
+    [("crashing Mac", 1.0), ("hung engine", 15.0), ("unsteady follower", 0.0)];
+
 pub(super) fn throughput(programs: &Path) -> anyhow::Result<(Value, Value)> {
     // HAProxy has no `--version`, by which other programs are found.
     if Command::new("haproxy").arg("-v").output().is_err() {
@@ -56,6 +61,9 @@ pub(super) fn throughput(programs: &Path) -> anyhow::Result<(Value, Value)> {
 }
 
 pub(super) fn recovery(programs: &Path) -> anyhow::Result<(Value, Value)> {
+    if Command::new(NFT).arg("--version").output().is_err() {
+        apt::install(&["nftables"])?;
+    }
     let cases = run_cases("recovery", programs)?;
 
     let mut results = Results::default();
@@ -64,8 +72,14 @@ pub(super) fn recovery(programs: &Path) -> anyhow::Result<(Value, Value)> {
         match case.as_array() {
             Some(samples) => {
                 group.set("samples", samples.len());
-                let seconds = samples.iter().map(|sample| sample.as_f64().context("no number"));
-                group.median("s", seconds.collect(), None);
+                let values = samples.iter().map(|sample| sample.as_f64().context("no number"));
+                match ILLNESS_LIMITS.into_iter().find(|(case, _)| case == name) {
+                    Some((_, limit)) => {
+                        let values: Vec<f64> = values.collect::<anyhow::Result<_>>()?;
+                        group.require("most", values.into_iter().fold(0.0, f64::max), Bound::AtMost(limit));
+                    }
+                    None => group.median("s", values.collect(), None),
+                }
             }
             None => group.fail(&anyhow!("{}", case["error"])),
         }
