@@ -25,6 +25,7 @@ from throughput import Figures, short_lines
 UP_MBIT_S, DOWN_MBIT_S = 20, 100
 ROUND_TRIP_S, QUEUE_S = 0.06, 0.5
 OUTAGE_S = 120
+BETWEEN_COPIES_S = 10
 LOSSY_ROUND_TRIP_S, LOSS, LOSSY_S = 0.1, 0.01, 40
 SAMPLE_INTERVAL_S = 0.05
 # Modelled time and the line are both this much faster than the wall's clock.
@@ -69,7 +70,7 @@ def office(product: Product, first: Machine, round_trip_s: float = ROUND_TRIP_S,
             raise
 
 
-def write_model(folder: Path) -> int:
+def write_model(folder: Path, seed: str = "") -> int:
     """Writes a model of about 100 MB, and returns its bytes."""
     models.of_shape(models.tiny().config | {"intermediate_size": 1 << 20}).write(folder)
 
@@ -77,7 +78,7 @@ def write_model(folder: Path) -> int:
     weights = folder / "model.safetensors"
     with weights.open("r+b") as file:
         start = file.seek(8 + int.from_bytes(file.read(8), "little"))
-        file.write(random.Random(0).randbytes(weights.stat().st_size - start))
+        file.write(random.Random(seed).randbytes(weights.stat().st_size - start))
 
     return sum(file.stat().st_size for file in folder.iterdir())
 
@@ -117,11 +118,21 @@ def publish(site: Office) -> int:
     return size
 
 
-def import_model(node: Node) -> int:
+def import_model(node: Node, name: str = MODEL) -> int:
     """Gives the office a model that no hub has, and returns its bytes."""
-    size = write_model(node.folder / "source")
-    node.command("pull", str(node.folder / "source"), "--name", MODEL)
+    source = node.folder / "sources" / name
+    size = write_model(source, seed=name)
+    node.command("pull", str(source), "--name", name)
     return size
+
+
+def line_figures(size: int, seconds: float, waits: list[float]) -> Figures:
+    return {
+        "share": size * 8 / seconds / (UP_MBIT_S * 1e6),
+        "median wait, ms": statistics.median(waits),
+        "p95 wait, ms": statistics.quantiles(waits, n=20)[-1],
+        "samples": len(waits),
+    }
 
 
 def public_model(product: Product) -> Figures:
@@ -159,14 +170,31 @@ def copy(product: Product, outage_s: float) -> Figures:
     assert sent_mb >= size / 1e6, f"only {sent_mb} MB have crossed the line"
     if outage_s:
         return {"sent, MB": sent_mb}
-    return {
-        "model, MB": size / 1e6,
-        "sent, MB": sent_mb,
-        "share": size * 8 / seconds / (UP_MBIT_S * 1e6),
-        "median wait, ms": statistics.median(waits),
-        "p95 wait, ms": statistics.quantiles(waits, n=20)[-1],
-        "samples": len(waits),
-    }
+    return {"model, MB": size / 1e6, "sent, MB": sent_mb} | line_figures(size, seconds, waits)
+
+
+def three_copies(product: Product) -> Figures:
+    """Copies three models to three rented Macs. Each copy begins beside the queue of the earlier ones."""
+    with ThreadPoolExecutor(3) as pool, office(product, Machine("rack", M4, {}, COPYING)) as site:
+        first, up = site.fleet.first, site.line.up
+        models_by_mac = {site.rent(Machine("rented", M4, {}, COPYING)): f"{MODEL}-{index}" for index in range(3)}
+        size = sum(import_model(first, model) for model in models_by_mac.values())
+
+        def pull_after(seconds: float, mac: str) -> None:
+            time.sleep(seconds)
+            first.command("pull", models_by_mac[mac], "--node", mac)
+
+        began, before = time.monotonic(), up.carried_bytes
+        pulls = [pool.submit(pull_after, index * BETWEEN_COPIES_S, mac) for index, mac in enumerate(models_by_mac)]
+        waits = []
+        while not all(pull.done() for pull in pulls):
+            time.sleep(SAMPLE_INTERVAL_S)
+            waits.append(up.wait_s() * 1000)
+
+        for pull in pulls:
+            pull.result()
+        assert up.carried_bytes - before >= size, "a model has not crossed the line"
+        return line_figures(size, time.monotonic() - began, waits)
 
 
 def lossy_copy(product: Product) -> Figures:
@@ -203,6 +231,7 @@ def cases(product: Product) -> dict[str, Callable[[], Figures]]:
     return {
         "public model": lambda: public_model(product),
         "copy": lambda: copy(product, 0),
+        "three copies": lambda: three_copies(product),
         "copy with an outage": lambda: copy(product, OUTAGE_S),
         "copy with losses": lambda: lossy_copy(product),
         "job over the line": lambda: job_over_the_line(product),

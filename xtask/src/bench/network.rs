@@ -27,6 +27,8 @@ fn figures(cases: &Value) -> Results {
         ("public model", "over the model", Bound::AtMost(0.05)),
         ("copy", "median wait, ms", Bound::AtMost(150.0)),
         ("copy", "share", Bound::AtLeast(0.7)),
+        ("three copies", "median wait, ms", Bound::AtMost(150.0)),
+        ("three copies", "share", Bound::AtLeast(0.7)),
     ] {
         results.group(case).check(name, figure(case, name), bound);
     }
