@@ -45,7 +45,7 @@ struct StandIn {
     is_broken: AtomicBool,
     /// Requests that got 500.
     failed: AtomicU64,
-    /// Whether it has llama-server's four slots in one context, in which a letter is a token.
+    /// Whether the server has llama-server's four slots in one context, in which a letter is a token.
     shares_context: bool,
     /// The letters of the requests in that context, and the number of its overflows, at which they all fail.
     context: Mutex<(usize, u64)>,

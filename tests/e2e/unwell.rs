@@ -1,4 +1,4 @@
-//! A Mac whose engine crashes or hangs costs nobody an answer.
+//! Requests avoid or leave a Mac whose engine crashes or hangs.
 
 use std::io::Read;
 

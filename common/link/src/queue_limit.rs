@@ -4,7 +4,7 @@
 //! only one rate, and quinn's BBR overestimates the rate and fills the queue too (492 ms of 500). So the bound is what the line has
 //! lately delivered in one shortest round trip, and a little more.
 //!
-//! That round trip grows when the route changes, or when other traffic fills the queue. So every half minute a copy
+//! The shortest round trip grows with a longer route, or when other traffic fills the queue. So every half minute a copy
 //! *drains*: it sends almost nothing, and measures the round trip without its own queue. Copies drain at the same time of
 //! the wall's clock, or each would take the others' queues for the line's delay.
 
@@ -72,7 +72,7 @@ impl QueueLimit {
         };
 
         if is_drain_due {
-            // One round trip empties the queue, and the next one is measured.
+            // The first round trip empties the queue, and the second is measured.
             (self.shortest, self.drains_until) = (latest, Some(now + MIN_DRAIN_TIME.max(2 * smoothed)));
         }
         if let Some(end) = self.drains_until {

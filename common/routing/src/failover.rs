@@ -155,7 +155,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.migrations += 1;
     }
 
-    /// Whether it may leave an engine that has fallen silent. A prompt that hangs engines must not hang them all.
+    /// Whether the request may leave an engine that has fallen silent. A prompt that hangs engines must not hang them all.
     pub fn may_leave_silence(&self) -> bool {
         !self.request.hints.has_left_silent_engine
     }

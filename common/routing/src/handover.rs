@@ -35,7 +35,7 @@ impl Handover {
     /// The next request to other targets: a warm-up or the rest of the answer, as its task says.
     pub fn next_request(&self, rest: &Request) -> Request {
         let mut request = rest.clone();
-        // These bounds were for leaving an earlier target.
+        // Both bounds were for leaving an earlier target.
         (request.hints.finish_within_ms, request.hints.prefill_within_ms) = (None, None);
         let warmed = self.last.filter(|_| self.is_pinned);
         let node = warmed.map(|warmed| warmed.node);

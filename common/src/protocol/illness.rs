@@ -19,7 +19,7 @@ pub enum Symptom {
     Failing,
     /// The engine leaves a message unanswered, and is killed unless it answers within that time.
     Silent { kill_in_s: u32 },
-    /// Its steps run at this share of their usual speed.
+    /// The engine's steps run at this share of their usual speed.
     Slow { percent: u32 },
 }
 

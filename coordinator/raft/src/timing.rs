@@ -9,7 +9,7 @@
 //!
 //! So `heartbeat_interval` is set as a deadline, and openraft's own timers are slow. [`run`] adds frequent heartbeats,
 //! and starts every election, as soon as the lease allows it and a [majority agrees](crate::pre_vote). openraft starts
-//! none, since it would ask nobody first.
+//! none, since it has no pre-vote.
 //!
 //! Neither affects safety. These heartbeats name no log position, so they truncate and commit nothing, and no commit or
 //! read counts their replies. The elections are ordinary ones. `docs/development/consensus.md` has the argument, and

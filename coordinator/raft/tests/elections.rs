@@ -20,9 +20,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct Network {
     replicas: BTreeMap<u64, Replica>,
-    /// These keep their sessions, but no message passes.
+    /// Coordinators that keep their sessions while no message passes.
     cut_off: BTreeSet<u64>,
-    /// These do not know the question before an election.
+    /// Coordinators of a version without pre-vote.
     older: BTreeSet<u64>,
 }
 

@@ -15,7 +15,7 @@ pub use failures::Failures;
 pub use slowness::Slowness;
 
 /// The time without requests before a trial is this part of the illness so far, within the two bounds below. Each failed
-/// trial delays somebody's answer.
+/// trial delays an answer.
 const TRIAL_DIVISOR: u32 = 4;
 const MIN_TRIAL_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_TRIAL_INTERVAL: Duration = Duration::from_secs(240);

@@ -159,7 +159,7 @@ impl Downloads {
         })
     }
 
-    /// Opens a file at `from`. The wait that a server asks for is the caller's, who has other sources.
+    /// Opens a file at `from`. A wait that the server asks for is returned, since the caller has other sources.
     pub(super) fn open(&self, url: &str, from: u64) -> Result<Opened<impl Read + use<>>, PullError> {
         let attempt = || match self.request(url, &[("range", &range_header(from, None))]) {
             Err(AttemptError::Transient { requested_delay: Some(delay), .. }) => Ok(Err(delay)),

@@ -51,7 +51,7 @@ pub(super) struct Levels {
     within: (f64, f64),
     /// The gate had acted before this coordinator began to observe: its baseline is unknown.
     is_blind: bool,
-    /// It was not heard for a while, so the coordinator may still use an older baseline.
+    /// The node was not heard for a while, so the coordinator may still use an older baseline.
     may_be_older: bool,
 }
 
