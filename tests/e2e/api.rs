@@ -30,7 +30,7 @@ fn api_behaves_as_documented() {
 }
 
 fn text(body: &Value) -> String {
-    body["choices"][0]["message"]["content"].as_str().unwrap().to_owned()
+    body["choices"][0]["message"]["content"].as_str().unwrap_or_else(|| panic!("{body}")).to_owned()
 }
 
 fn answers_with_accounting(cluster: &Cluster) {
