@@ -86,6 +86,8 @@ pub struct Replica {
     pub(crate) term_floor: TermFloor,
     /// Whether Raft's core waits for a write that does not end.
     pub(crate) is_hung: Arc<AtomicBool>,
+    /// The term whose leader has fallen silent. openraft names that leader until an election, which a minority never starts.
+    leaderless_term: watch::Sender<Option<u64>>,
     /// Why other coordinators have stopped writing, as of the last check.
     pub(crate) stopped_peers: watch::Sender<BTreeMap<u64, String>>,
     /// What the other coordinators have answered to the last check of their health.
@@ -142,6 +144,7 @@ impl Replica {
             is_catching_up: watch::Sender::new(is_catching_up),
             term_floor: TermFloor::default(),
             is_hung: Arc::default(),
+            leaderless_term: watch::Sender::default(),
             stopped_peers: watch::Sender::default(),
             peer_health: watch::Sender::default(),
             started: Instant::now(),
@@ -170,6 +173,7 @@ impl Replica {
             self.caller.clone(),
             self.is_catching_up.subscribe(),
             self.is_hung.clone(),
+            self.leaderless_term.clone(),
         ));
     }
 
@@ -234,7 +238,7 @@ impl Replica {
 
     /// Leader, as far as this replica knows.
     pub fn leader(&self) -> Option<u64> {
-        self.metrics().current_leader
+        self.summary().leader
     }
 
     /// Whether this replica believes that it leads.
@@ -268,10 +272,11 @@ impl Replica {
     /// Term, last applied index and leader.
     pub fn summary(&self) -> Summary {
         let metrics = self.metrics();
+        let is_leaderless = *self.leaderless_term.borrow() == Some(metrics.current_term);
         Summary {
             term: metrics.current_term,
             applied: metrics.last_applied.map_or(0, |id| id.index),
-            leader: metrics.current_leader,
+            leader: metrics.current_leader.filter(|leader| *leader == self.config.id || !is_leaderless),
         }
     }
 

@@ -140,6 +140,7 @@ pub(crate) async fn run(
     caller: Caller,
     is_catching_up: watch::Receiver<bool>,
     is_hung: Arc<AtomicBool>,
+    leaderless_term: watch::Sender<Option<u64>>,
 ) {
     let _lasting = EndOnPanic;
     is_hung.store(false, Ordering::Relaxed);
@@ -160,9 +161,10 @@ pub(crate) async fn run(
         }
 
         let (now, election_at) = (Instant::now(), standing.election_at(id, started).filter(|_| may_elect));
-        if election_at.is_some_and(|at| at <= now)
-            && let Some(log_end) = log_end()
-        {
+        if election_at.is_none_or(|at| at > now) {
+            leaderless_term.send_replace(None);
+        } else if let Some(log_end) = log_end() {
+            leaderless_term.send_replace(Some(standing.vote.leader_id.term));
             watch_for_hang(stand(&raft, id, log_end, &standing, &caller), HANG_CHECK_INTERVAL, &is_hung)
                 .await;
         }

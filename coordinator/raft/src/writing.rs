@@ -148,7 +148,8 @@ impl Replica {
         // Whether the command may be in a log somewhere.
         let mut sent = false;
         loop {
-            let leader = self.leader();
+            // A silent leader is tried too, since it may return without an election.
+            let leader = self.metrics().current_leader;
             let attempt = async {
                 match leader {
                     None => self.call_any_peer(kind, body).await,

@@ -135,3 +135,15 @@ async fn a_voter_with_a_short_log_leaves_the_election_to_the_other() {
     assert!(replicas[2].is_leader());
     assert_eq!(replicas[2].summary().term, before + 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_is_cut_off_names_no_leader_until_it_hears_one() {
+    let (network, replicas) = voters(3).await;
+    network.lock().unwrap().cut_off = [2].into();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!([replicas[1].leader(), replicas[2].leader()], [None, Some(1)]);
+
+    network.lock().unwrap().cut_off.clear();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(replicas[1].leader(), Some(1));
+}

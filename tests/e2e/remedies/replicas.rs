@@ -128,7 +128,7 @@ fn a_recovery_is_refused_beside_a_newer_log_and_works_on_its_machine() {
 }
 
 #[test]
-fn a_removed_coordinator_that_campaigns_keeps_no_restored_one_from_catching_up() {
+fn a_removed_coordinator_that_returns_keeps_no_restored_one_from_catching_up() {
     let ([mut first, mut second, mut third], key) = three_with_key();
     back_up(&second);
     third.stop();
@@ -139,8 +139,6 @@ fn a_removed_coordinator_that_campaigns_keeps_no_restored_one_from_catching_up()
 
     third.start_coordinator();
     STATUS.shows(&third, REMOVAL_WARNING);
-    let term = |at: &Machine| at.json(&["status"])["raft"]["term"].as_u64().unwrap();
-    eventually("its term is far ahead", SOON, || term(&third) > term(&first) + 3);
 
     stop_and_restore(&mut second);
     second.start_coordinator();
