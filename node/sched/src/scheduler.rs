@@ -26,10 +26,12 @@ mod images;
 mod kv;
 mod prefixes;
 mod progress;
+mod queues;
 mod sharing;
 mod slots;
 mod speculation;
 mod stages;
+mod steps;
 mod tier_work;
 mod time_shares;
 mod turns;
@@ -37,7 +39,7 @@ mod turns;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::limits::{self, QueueBound};
+use pomona_common::limits::QueueBound;
 use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::{Class, EngineKnobs, ModelName, PerClass, Slo, SloSet, Turnover};
@@ -46,36 +48,16 @@ pub use self::admission::Admission;
 pub use self::chunking::MAX_STAGE_CHUNK;
 pub use self::images::PendingImages;
 pub use self::progress::PrefillSoFar;
-use self::slots::SlotClass;
+pub use self::queues::Refusal;
 use self::turns::Turns;
 use crate::chunk::ChunkSizes;
 use crate::draft_depth::DepthChooser;
 use crate::kv_cache::KvCache;
 use crate::pace::DutyCycle;
 use crate::row_cost::RowCost;
-use crate::sequence::{NewSequence, Phase, Sequence, SequenceId};
+use crate::sequence::{Phase, Sequence, SequenceId};
 use crate::step::Step;
 use crate::tier::Tier;
-
-/// For this long after an editor request, the scheduler expects another one. Long enough to span a pause in typing.
-const EDITOR_MEMORY: Duration = Duration::from_secs(30);
-
-/// Why the scheduler rejects a sequence.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The model is not loaded.
-    #[error("model is not loaded")]
-    UnknownModel,
-    #[error("{tokens} tokens exceed the usable context of {context}")]
-    ContextExceeded { tokens: u32, context: u32 },
-    #[error("queue of {capacity} is full")]
-    QueueFull {
-        /// Maximum number of waiting sequences.
-        capacity: usize,
-        /// Seconds until the queue has room again, estimated from its recent throughput.
-        retry_after_s: u32,
-    },
-}
 
 /// What the engine should do next.
 #[derive(Debug, Clone, PartialEq)]
@@ -249,83 +231,6 @@ impl Scheduler {
         ended
     }
 
-    /// Adds a sequence to the queue of its class.
-    ///
-    /// # Errors
-    /// The model is not loaded, the prompt exceeds the usable context, or the queue is full.
-    pub fn submit(&mut self, new: NewSequence, now: Duration) -> Result<(), Refusal> {
-        self.now = now;
-        let context = self.usable_context(&new.model).ok_or(Refusal::UnknownModel)?;
-        let tokens = new.tokens.len() as u32;
-        if tokens >= context {
-            return Err(Refusal::ContextExceeded { tokens, context });
-        }
-        let longest_wait = self.make_room(&new, now)?;
-        // A batch request with a cached prompt gets a head start in the queue.
-        let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
-        let queue_key = new.queue_key(now, self.queues[new.class].wait, cached);
-        let waiting = &mut self.waiting[new.class];
-        if waiting.is_empty() {
-            self.turnover[new.class].begins();
-        }
-        waiting.insert((queue_key, new.id));
-
-        let (id, sequence) = (new.id, Sequence::waiting(new, context, queue_key, now, longest_wait));
-        // Editor requests come in series as the user types, so expect another one soon.
-        if sequence.is_editors() {
-            self.editor_active_until = now + EDITOR_MEMORY;
-        }
-        self.sequences.insert(id, sequence);
-        self.note_arrival();
-        Ok(())
-    }
-
-    /// Checks that the queue has room for a new sequence. If the queue is full, drops another client's sequence where
-    /// fair sharing allows that. Returns the new sequence's queue timeout.
-    fn make_room(&mut self, new: &NewSequence, now: Duration) -> Result<Duration, Refusal> {
-        // Count only sequences that are at least as urgent as the new one. Less urgent classes may be paused for a long
-        // time, and their backlog must not cause a rejection.
-        let slot_class = SlotClass::of(new.class, new.is_unmarked, &new.caching);
-        let ahead = self.waiting.up_to(new.class).iter().flatten();
-        let waiting = ahead
-            .filter(|(_, id)| slot_class != SlotClass::Editor || self.sequences[id].is_editors())
-            .count();
-        // A sequence that failed over from another node was already accepted there, so it gets the largest queue
-        // capacity and the longest timeout.
-        let queue = if new.begun {
-            QueueBound { capacity: limits::QUEUE.capacity, wait: new.class.max_wait() }
-        } else {
-            self.queues[new.class]
-        };
-        // Sequences that will find a free slot do not count against the queue's capacity.
-        let slots = slots::slots_left(self, slot_class) as usize;
-        if waiting >= queue.capacity + slots {
-            let displaced = sharing::displaced_by(self, new).ok_or_else(|| Refusal::QueueFull {
-                capacity: queue.capacity,
-                retry_after_s: self.turnover[new.class].seconds_for(1, now),
-            })?;
-            self.waiting[new.class].retain(|(_, id)| *id != displaced);
-            self.displaced.push(displaced);
-        }
-        Ok(queue.wait)
-    }
-
-    /// Ends the sequences that were dropped from a full queue to make room for another client. Returns their ids.
-    pub fn take_displaced(&mut self) -> Vec<SequenceId> {
-        let mut displaced = std::mem::take(&mut self.displaced);
-        displaced.retain(|id| self.sequences.contains_key(id));
-        for id in &displaced {
-            self.end(*id);
-        }
-        displaced
-    }
-
-    /// Seconds until a new sequence of a class gets a slot, estimated from the queue's recent throughput.
-    pub fn slot_comes_in(&self, class: Class, now: Duration) -> u32 {
-        let waiting = self.waiting[class].len();
-        self.turnover[class].seconds_for(waiting + 1, now)
-    }
-
     /// Ends a waiting or running sequence, and frees its slot at once. Its KV stays cached if a later prompt may use
     /// it.
     pub fn end(&mut self, id: SequenceId) {
@@ -399,59 +304,6 @@ impl Scheduler {
         self.sequences.get(&id).map_or(0, |sequence| sequence.left)
     }
 
-    /// Records a completed step. `emitted` gives the new token of each sequence that produced one. A sequence whose KV
-    /// row is now full is requeued for a larger row.
-    pub fn complete(&mut self, step: &Step, emitted: impl Fn(SequenceId) -> u32) {
-        self.note_passed(step);
-        for work in &step.rows {
-            let Some(sequence) = self.sequences.get_mut(&work.id) else {
-                continue;
-            };
-            let Some(row) = sequence.row else {
-                continue;
-            };
-            let done = work.start + work.len;
-            // In pipeline-parallel prefill, a stage computes only some layers, so its KV cannot serve as a cached
-            // prefix.
-            if sequence.stage.is_none() {
-                self.cache.advance(row, &sequence.tokens[..done as usize]);
-            }
-            sequence.is_ahead = false;
-            if work.emits {
-                let was_prompt = sequence.phase != Phase::Decode;
-                sequence.phase = Phase::Decode;
-                sequence.tokens.push(emitted(work.id));
-                sequence.left = sequence.left.saturating_sub(1);
-                sequence.caching.computes_whole_prompt = false;
-                if work.fills_place() && sequence.left > 0 {
-                    admission::readmit(self, work.id, true);
-                } else if was_prompt && sequence.left > 0 {
-                    self.cache.begin_decoding(row, self.now);
-                }
-            } else {
-                sequence.phase = Phase::Prefill { done };
-                if let Some(cut) = sequence.cuts.iter().find(|cut| cut.position == done) {
-                    self.cache.save_checkpoint(row, *cut, self.now);
-                }
-            }
-        }
-    }
-
-    /// Adds the step's prefill tokens to `passed` of each long prompt that was left out of the step. A higher `passed`
-    /// raises the prompt's priority, which prevents starvation.
-    fn note_passed(&mut self, step: &Step) {
-        if !step.tier.has_long_prompts() {
-            return;
-        }
-        let overtaken = self.sitting_out(step).filter(|(_, sequence)| self.tier(sequence) == step.tier);
-        let passed: Vec<SequenceId> = overtaken.map(|(id, _)| *id).collect();
-        for id in passed {
-            if let Some(sequence) = self.sequences.get_mut(&id) {
-                sequence.passed = sequence.passed.saturating_add(step.prefill());
-            }
-        }
-    }
-
     /// Whether an editor's request is queued or running, or is expected soon.
     fn has_editor(&self) -> bool {
         self.now < self.editor_active_until || self.sequences.values().any(Sequence::is_editors)
@@ -474,12 +326,6 @@ impl Scheduler {
         }
     }
 
-    /// Whether a sequence that is more urgent than this step is running or waiting.
-    pub fn should_yield(&self, step: &Step) -> bool {
-        let mut sequences = self.sequences.values();
-        sequences.any(|sequence| self.tier(sequence) < step.tier)
-    }
-
     /// Admits waiting sequences to free slots. Each one reuses the KV of its longest cached prefix.
     pub fn admit(&mut self, now: Duration) -> Vec<Admission> {
         self.now = now;
@@ -491,54 +337,8 @@ impl Scheduler {
         compose::compose(self, now)
     }
 
-    /// Suspends a step between two time slices, so that more urgent work can run. A later `compose` returns the step in
-    /// [`Decision::Resume`]: the very next one, if no other work is due.
-    pub fn interrupt(&mut self, step: Step) {
-        assert!(step.is_interruptible(), "steps of the most urgent tier run in one go");
-        self.parked.insert(step.tier, step);
-    }
-
-    /// Whether this tier has an interrupted step that still has sequences.
-    pub fn is_interrupted(&self, tier: Tier) -> bool {
-        self.parked.contains_key(&tier)
-    }
-
-    pub(crate) fn unpark(&mut self, tier: Tier) -> Option<Step> {
-        let mut step = self.parked.remove(&tier)?;
-        // The sequences' KV may have moved while other steps ran.
-        for row in &mut step.rows {
-            if let Some(kv_slot) = self.kv_slot(row.id) {
-                row.kv_slot = kv_slot;
-            }
-        }
-        step.paused = self.sitting_out(&step).map(|(id, _)| *id).collect();
-        Some(step)
-    }
-
-    /// The running sequences that use the step's model but are not part of the step.
-    fn sitting_out(&self, step: &Step) -> impl Iterator<Item = (&SequenceId, &Sequence)> {
-        self.running().filter(|(id, sequence)| sequence.model == step.model && !step.has_row_of(**id))
-    }
-
-    /// Whether a sequence is in an interrupted step. If so, only some layers have written the KV of that step's tokens.
-    pub fn is_parked(&self, id: SequenceId) -> bool {
-        self.parked.values().any(|step| step.has_row_of(id))
-    }
-
     pub(crate) fn running(&self) -> impl Iterator<Item = (&SequenceId, &Sequence)> {
         self.sequences.iter().filter(|(_, sequence)| sequence.is_running())
-    }
-
-    /// Ends the waiting sequences whose queue timeout has passed. Returns their ids.
-    pub fn expire(&mut self, now: Duration) -> Vec<SequenceId> {
-        let waiting = self.waiting.iter().flatten().map(|(_, id)| *id);
-        let expired: Vec<SequenceId> = waiting
-            .filter(|id| self.sequences.get(id).is_some_and(|sequence| now > sequence.expires))
-            .collect();
-        for id in &expired {
-            self.end(*id);
-        }
-        expired
     }
 
     /// Counts sequences, filtered by class and model where given.

@@ -42,7 +42,7 @@ impl Spared {
 impl KvCache {
     /// Whether at least `GUARANTEED_BATCH_SLOTS` batch sequences are running, so that any further one would overflow.
     pub(super) fn is_batch_full(&self) -> bool {
-        self.running_batch_rows() >= GUARANTEED_BATCH_SLOTS as usize
+        Spared::beside(self.running_batch_rows() + 1) == Spared::Protected
     }
 
     fn running_batch_rows(&self) -> usize {
