@@ -167,20 +167,29 @@ impl KnobSet {
     /// Whether an older node's set is this one, but for built-in defaults that have changed since. Such a node does not
     /// tell its defaults from equal values of its operator.
     pub fn may_be_meant_by(&self, older: &Self, built_in: KnobDefaults) -> bool {
-        let (mut meant, defaults) = (older.clone(), Self::default());
-        let mut renew = |knob: fn(&mut Self) -> &mut u32, former: u32| {
-            let default = *knob(&mut defaults.clone());
-            if *knob(&mut meant) == former && *knob(&mut self.clone()) == default {
-                *knob(&mut meant) = default;
+        let mut meant = older.clone();
+        let renew = |theirs: &mut u32, own: u32, (former, default): (u32, u32)| {
+            if *theirs == former && own == default {
+                *theirs = default;
             }
         };
 
+        let Self { interactive, batch, .. } = Self::default();
         if built_in >= KnobDefaults::Before090 {
-            renew(|set| &mut set.batch.step_share, FORMER_BATCH_STEP_SHARE);
+            renew(
+                &mut meant.batch.step_share,
+                self.batch.step_share,
+                (FORMER_BATCH_STEP_SHARE, batch.step_share),
+            );
         }
         if built_in >= KnobDefaults::Before070 {
-            renew(|set| &mut set.interactive.max_slots, FORMER_INTERACTIVE_SLOTS);
-            renew(|set| &mut set.batch.max_slots, GUARANTEED_BATCH_SLOTS);
+            let slots = (FORMER_INTERACTIVE_SLOTS, interactive.max_slots);
+            renew(&mut meant.interactive.max_slots, self.interactive.max_slots, slots);
+            renew(
+                &mut meant.batch.max_slots,
+                self.batch.max_slots,
+                (GUARANTEED_BATCH_SLOTS, batch.max_slots),
+            );
         }
         meant == *self
     }

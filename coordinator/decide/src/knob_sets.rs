@@ -18,16 +18,18 @@ pub struct ConfiguredKnobs {
     pub name: String,
     pub set: KnobSet,
     pub protocol: u16,
-    /// See [`NodeFacts::default_step_share`](pomona_common::protocol::node_facts::NodeFacts::default_step_share).
-    pub default_step_share: Option<u32>,
+    /// Whether the node reports [its default share](pomona_common::protocol::node_facts::NodeFacts::default_step_share).
+    pub has_current_defaults: bool,
 }
 
 impl ConfiguredKnobs {
     fn built_in(&self) -> KnobDefaults {
-        match self.default_step_share {
-            Some(_) => KnobDefaults::Current,
-            None if self.protocol >= FULL_TILES_SINCE => KnobDefaults::Before090,
-            None => KnobDefaults::Before070,
+        if self.has_current_defaults {
+            KnobDefaults::Current
+        } else if self.protocol >= FULL_TILES_SINCE {
+            KnobDefaults::Before090
+        } else {
+            KnobDefaults::Before070
         }
     }
 }
@@ -207,7 +209,7 @@ mod tests {
         let node = |protocol, interactive, batch| {
             let mut set = KnobSet::default();
             (set.interactive.max_slots, set.batch.max_slots) = (interactive, batch);
-            ConfiguredKnobs { name: String::new(), set, protocol, default_step_share: None }
+            ConfiguredKnobs { name: String::new(), set, protocol, has_current_defaults: false }
         };
         let slots = |nodes: &[ConfiguredKnobs]| {
             group_by_knobs(nodes).into_iter().map(|group| group.knobs.batch.max_slots).collect::<Vec<_>>()
@@ -223,10 +225,15 @@ mod tests {
 
     #[test]
     fn a_step_share_of_100_is_the_default_only_on_an_older_node() {
-        let node = |protocol, default_step_share, step_share| {
+        let node = |protocol, default_step_share: Option<u32>, step_share| {
             let mut set = KnobSet::default();
             set.batch.step_share = step_share;
-            ConfiguredKnobs { name: String::new(), set, protocol, default_step_share }
+            ConfiguredKnobs {
+                name: String::new(),
+                set,
+                protocol,
+                has_current_defaults: default_step_share.is_some(),
+            }
         };
         let current = |step_share| node(30, Some(10), step_share);
         let shares = |nodes: &[ConfiguredKnobs]| {
@@ -245,7 +252,7 @@ mod tests {
             name: (*name).to_owned(),
             set: knobs(*window_ms),
             protocol: FULL_TILES_SINCE,
-            default_step_share: Some(10),
+            has_current_defaults: true,
         };
         group_by_knobs(&windows_ms.iter().map(node).collect::<Vec<_>>())
     }

@@ -81,7 +81,7 @@ pub(super) fn in_force(
             name: state.node_name(id),
             set: KnobSet { version: 0, ..snapshot.configured.clone()? },
             protocol: connected.session.version(),
-            default_step_share: snapshot.facts.default_step_share,
+            has_current_defaults: snapshot.facts.default_step_share.is_some(),
         })
     });
     group_by_knobs(&configured.collect::<Vec<_>>())
