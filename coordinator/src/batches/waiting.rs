@@ -8,7 +8,7 @@ use pomona_api::{Backend, Reported};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::Account;
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::{Audience, KeyId, ModelName, NodeId, Pools};
+use pomona_common::{Audience, KeyId, ModelName, NodeId};
 use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals, RequestScope, planner};
 
 use super::kept_model::kept_model;
@@ -78,7 +78,7 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
     if holders.is_empty() {
         return Some(backend.dispatcher.not_loaded(model).to_string());
     }
-    let pools = pools_of(&state, job);
+    let pools = state.job_pools(job.spec.owner);
     let scope = RequestScope::of_batch(model, &pools, None);
     // An owner's refusal is named below.
     holders.retain(|holder| state.rank_for(scope, holder.node, Audience::Team).is_some());
@@ -110,7 +110,7 @@ pub(crate) fn eligible_nodes(
     state: &ClusterState,
     job: &JobRecord,
 ) -> Option<Vec<NodeId>> {
-    let (model, pools) = (job.spec.model.as_ref()?, pools_of(state, job));
+    let (model, pools) = (job.spec.model.as_ref()?, state.job_pools(job.spec.owner));
     let scope = RequestScope::of_batch(model, &pools, state.job_origin(job.spec.owner));
 
     let eligible = backend.sessions.all().into_iter().filter(|(id, connected)| {
@@ -121,11 +121,6 @@ pub(crate) fn eligible_nodes(
             && !state.availability(*id, wall_s()).is_draining()
     });
     Some(eligible.map(|(id, _)| id).collect())
-}
-
-fn pools_of(state: &ClusterState, job: &JobRecord) -> Pools {
-    let record = job.spec.owner.key().and_then(|key| state.keys.keys.get(&key));
-    record.map(|record| record.terms.reach()).unwrap_or_default()
 }
 
 /// Why a machine that has the model runs no batch work.

@@ -38,8 +38,7 @@ impl Dispatcher {
         }
 
         let (state, of_team) = (self.replica.known(), Request::new(model.clone()));
-        let mut jobs = state.batches.jobs.values();
-        let has_job = jobs.any(|job| !job.status.has_ended() && job.spec.model.as_ref() == Some(model));
+        let has_job = state.batches.jobs.values().any(|job| job.may_use(model));
         if has_job || state.stops.contains_key(model) || self.is_withheld(&of_team) {
             wait_until(REPLICA_TIMEOUT, is_stored).await;
         } else {

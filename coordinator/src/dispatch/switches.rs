@@ -130,15 +130,7 @@ impl Dispatcher {
 
     /// Has a job's model loaded for lines that are not sent, because they wait for one of `line`'s permitted nodes.
     pub(crate) async fn place_for(&self, line: &Request) {
-        let Some(Switch::Step(step)) = self.switch(line) else {
-            return;
-        };
-
-        // Beside another replica, the planner would take this one for spare, and bring the evicted models back.
-        let evicts = step.moves.iter().any(|one| !one.load);
-        if !(evicts && self.is_planned(line)) {
-            self.make_room(line).await;
-        }
+        self.make_room(line).await;
     }
 
     /// Commits a switch to the request's model, if it needs one and may have it now.

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
-use crate::planner::fit::{Site, sites};
 use crate::planner::inventory::{Inventory, NodeInventory};
 use crate::planner::rejection::{Rejected, rank};
+use crate::planner::site::{Site, sites};
 use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 

@@ -3,9 +3,9 @@
 
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
-use crate::planner::fit::sites;
 use crate::planner::inventory::Inventory;
 use crate::planner::rejection::Rejected;
+use crate::planner::site::sites;
 use crate::state::ClusterState;
 
 /// Checks that a node may start copying a model. `reserved` is the disk space, in bytes, needed by the copies that the

@@ -7,7 +7,9 @@ use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::report::Thermal;
 use pomona_common::{MachineRole, ModelRecord};
 
-use crate::planner::fit::Site;
+use crate::planner::Planning;
+use crate::planner::site::Site;
+use crate::records::placement::ModelPolicy;
 
 /// Bonus if the model is already loaded there, since moving it costs a load.
 const LOADED: i64 = 400;
@@ -61,33 +63,35 @@ impl fmt::Display for Score {
     }
 }
 
-/// Scores a node for a model. `pools` are the machine roles that already have a replica, if the policy spreads replicas
-/// over roles.
-pub(crate) fn score(site: &Site<'_>, model: &ModelRecord, pools: Option<&[MachineRole]>) -> Score {
-    let node = site.node;
-    let mut score = Score::default();
-    score.add("loaded", LOADED * i64::from(node.loaded.contains(&model.name)));
-    score.add("stored", STORED * i64::from(site.stored(model).is_some()));
-    let role = site.record.role;
-    score.add("rack", RACK * i64::from(role == MachineRole::Rack));
-    score.add("rent is paid", RENT_IS_PAID * i64::from(role == MachineRole::Rented));
-    if let (Some(room), Some(total)) = (site.room(), node.memory_total) {
-        let mine = if site.holds.contains(&model.name) { 0 } else { site.need(model) };
-        let left = room.saturating_sub(mine);
-        let share = u128::from(left) * HEADROOM.unsigned_abs() as u128 / u128::from(total.max(1));
-        score.add("headroom", i64::try_from(share).unwrap_or(0));
+impl Planning<'_> {
+    /// Scores a node for a model, given the model's replicas on all other nodes.
+    pub(super) fn score(&self, site: &Site<'_>, model: &ModelRecord, policy: &ModelPolicy) -> Score {
+        let node = site.node;
+        let mut score = Score::default();
+        score.add("loaded", LOADED * i64::from(node.loaded.contains(&model.name)));
+        score.add("stored", STORED * i64::from(site.stored(model).is_some()));
+        let role = site.record.role;
+        score.add("rack", RACK * i64::from(role == MachineRole::Rack));
+        score.add("rent is paid", RENT_IS_PAID * i64::from(role == MachineRole::Rented));
+        if let (Some(room), Some(total)) = (site.room(), node.memory_total) {
+            let mine = if site.holds.contains(&model.name) { 0 } else { site.need(model) };
+            let left = room.saturating_sub(mine);
+            let share = u128::from(left) * HEADROOM.unsigned_abs() as u128 / u128::from(total.max(1));
+            score.add("headroom", i64::try_from(share).unwrap_or(0));
+        }
+        if let Some(joules) = node.joules_per_token {
+            score.add("energy", (joules.clamp(0.0, 4.0) * JOULE as f32) as i64);
+        }
+        let warm = THERMAL_POINTS.iter().find(|(state, _)| node.thermal == Some(*state));
+        score.add("heat", warm.map_or(0, |(_, points)| *points));
+        score.add("battery", ON_BATTERY * i64::from(node.supply == Some(Supply::Battery)));
+        score.add("saves power", LOW_POWER * i64::from(node.low_power == Some(true)));
+        score.add("a person's work", OCCUPIED * i64::from(node.occupied));
+        let others = site.holds.len() - usize::from(site.holds.contains(&model.name));
+        score.add("other models", CROWDED * i64::try_from(others).unwrap_or(0));
+        let is_same_kind = |other: &Site<'_>| other.id != site.id && other.record.role == role;
+        let same = policy.spread && self.holders(&model.name).any(is_same_kind);
+        score.add("same kind of machine", SAME_POOL * i64::from(same));
+        score
     }
-    if let Some(joules) = node.joules_per_token {
-        score.add("energy", (joules.clamp(0.0, 4.0) * JOULE as f32) as i64);
-    }
-    let warm = THERMAL_POINTS.iter().find(|(state, _)| node.thermal == Some(*state));
-    score.add("heat", warm.map_or(0, |(_, points)| *points));
-    score.add("battery", ON_BATTERY * i64::from(node.supply == Some(Supply::Battery)));
-    score.add("saves power", LOW_POWER * i64::from(node.low_power == Some(true)));
-    score.add("a person's work", OCCUPIED * i64::from(node.occupied));
-    let others = site.holds.len() - usize::from(site.holds.contains(&model.name));
-    score.add("other models", CROWDED * i64::try_from(others).unwrap_or(0));
-    let same = pools.is_some_and(|pools| pools.contains(&role));
-    score.add("same kind of machine", SAME_POOL * i64::from(same));
-    score
 }

@@ -2,22 +2,21 @@
 //! other models (a model *switch*).
 //!
 //! The coordinator that received the request commits the resulting plan change itself, and repeats the choice while the
-//! request waits. The node decides when exactly the models are swapped.
+//! request waits. The node decides when exactly the models are swapped, so until then the plan is only a *promise*.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use pomona_common::{ModelName, ModelRecord, NodeId, Request};
+use pomona_common::{Class, ModelName, NodeId, Request};
 
 use crate::fallback::RequestScope;
 use crate::planner::Planning;
-use crate::planner::fit::Site;
-use crate::planner::giving_way::EvictionPriority;
+use crate::planner::choice::{Grant, Waiter, Want};
+use crate::planner::claims::{Claim, Reason, STORED};
 use crate::planner::inventory::Inventory;
-use crate::records::placement::{PlanStep, Replicas};
+use crate::planner::site::Site;
+use crate::records::placement::{Move, PlanStep, Replicas};
 use crate::state::ClusterState;
-
-/// Seconds without a request after which a model counts as idle. Shorter pauses are typically an agent's tool calls.
-const IDLE_S: u64 = 5;
 
 /// The outcome for a request without a replica that it may use.
 #[derive(Debug, Clone, PartialEq)]
@@ -30,23 +29,6 @@ pub enum Switch {
     Refused(String),
 }
 
-/// The cost of a model switch to the users of the evicted models. Compared field by field; the smallest wins.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Disruption {
-    /// Set only for a job's line, so that jobs settle with a Mac each instead of taking turns on one.
-    takes_last_replica: bool,
-    is_active: bool,
-    latest_use_s: Option<u64>,
-    models: usize,
-    node: NodeId,
-}
-
-/// A possible model switch on one node: the models to evict, and the cost.
-struct Eviction {
-    disruption: Disruption,
-    victims: Vec<ModelName>,
-}
-
 /// Decides where a request's model is loaded, and which models it evicts. `own` is the node whose endpoint received the
 /// request. Returns `None` if the request has a replica, or if no node can take the model.
 pub fn switch(
@@ -56,46 +38,34 @@ pub fn switch(
     own: Option<NodeId>,
     now_s: u64,
 ) -> Option<Switch> {
-    let model = state.catalogue.get(&request.model)?;
     let mut planning = Planning::new(state, inventory, now_s);
-    let places = planning.places(model, request);
-    if places.iter().any(|site| !is_blocked(site, model)) {
+    let mut want = planning.want_of(Waiter { request, ingress: own })?;
+    if !planning.places(&want).all(|site| is_blocked(site, request)) {
         return None;
     }
 
-    // The model may be assigned to nodes already, where its load waits for other models' requests to finish.
-    let blocked: Vec<_> = places.iter().map(|site| site.id).collect();
-    let permitted = planning.permitted_nodes(request);
-    let priority = EvictionPriority::of(request, own);
-    let (node, victims) = match planning.node_with_room(model, &permitted, request, own) {
-        Some(_) if blocked.is_empty() && !planning.may_add_replica(model) => return None,
-        Some(node) => (node, Vec::new()),
-        None => {
-            let crowded = planning.crowded_sites(model, &permitted);
-            match planning.least_disruptive(&crowded, model, priority) {
-                Ok(eviction) if blocked.is_empty() || !eviction.disruption.is_active => {
-                    (eviction.disruption.node, eviction.victims)
-                }
-                Err(refusal) if blocked.is_empty() => {
-                    let later = planning.least_disruptive(&crowded, model, priority.after_waiting());
-                    match (later, planning.distant_node(model, &permitted, request)) {
-                        (Ok(later), _) => return Some(Switch::Wait(later.disruption.node)),
-                        (Err(_), Some(found)) => found,
-                        (Err(lasting), None) => return lasting.or(refusal).map(Switch::Refused),
-                    }
-                }
-                Ok(_) | Err(_) => return None,
+    let promised: Vec<_> = planning.places(&want).map(|site| site.id).collect();
+    // Unless its promise is void, a parked request moves only to an idle node, or requests of one class would hop.
+    let needs_idle = !planning.places(&want).all(|site| is_outranked(site, request.class));
+    let grant = match planning.nearby(&want, needs_idle) {
+        Some(grant) if !grant.victims.is_empty() || !promised.is_empty() || planning.may_add(&want) => grant,
+        None if promised.is_empty() => {
+            // A job retries a refused line, so only other requests wait for more urgent ones.
+            if !request.hints.is_job_line {
+                want.claim = Claim::InUse(Reverse(Class::Interactive));
+            }
+            match (planning.nearby(&want, false), planning.distant(&want)) {
+                (Some(later), _) => return Some(Switch::Wait(later.node)),
+                (None, Some(grant)) => grant,
+                (None, None) => return planning.refusal(&want).map(Switch::Refused),
             }
         }
+        Some(_) | None => return None,
     };
 
-    if request.hints.is_job_line {
-        planning.replace_for_job(node, &victims, model);
-    } else {
-        planning.replace(node, victims, model);
-    }
-    for node in blocked {
-        planning.undo_switch(node, model);
+    planning.carry_out(&want, &grant).then_some(())?;
+    for node in promised {
+        planning.undo_switch(node, &want);
     }
     planning.step().map(Switch::Step)
 }
@@ -109,14 +79,12 @@ pub fn has_other_place(
     parked_on: NodeId,
     now_s: u64,
 ) -> bool {
-    let Some(model) = state.catalogue.get(&request.model) else {
-        return false;
-    };
-
     let planning = Planning::new(state, inventory, now_s);
-    planning.places(model, request).into_iter().any(|site| {
-        let can_load = site.stores_same(model) && !site.has_failed(model);
-        site.id != parked_on && can_load && !is_blocked(site, model)
+    planning.want_of(Waiter { request, ingress: None }).is_some_and(|want| {
+        let can_load = |site: &Site<'_>| site.stores_same(want.model) && !site.has_failed(want.model);
+        planning
+            .places(&want)
+            .any(|site| site.id != parked_on && can_load(site) && !is_blocked(site, request))
     })
 }
 
@@ -128,134 +96,123 @@ pub fn switchable<'m>(
     models: impl IntoIterator<Item = &'m ModelName>,
     now_s: u64,
 ) -> BTreeSet<ModelName> {
-    let mut planning = Planning::new(state, inventory, now_s);
-    let declining = inventory.iter().filter(|(_, node)| !node.audience.is_team());
-    let origins: Vec<_> = [None].into_iter().chain(declining.map(|(id, _)| Some(*id))).collect();
+    let planning = Planning::new(state, inventory, now_s);
+    let switches_on = |site: &Site<'_>, model: &ModelName| {
+        let mut request = Request::new(model.clone());
+        request.hints.origin = Some(site.id).filter(|_| !site.node.audience.is_team());
+        planning.want_of(Waiter { request: &request, ingress: Some(site.id) }).is_some_and(|want| {
+            let evicts = || planning.room(site, &want).is_ok_and(|victims| !victims.is_empty());
+            can_answer_from_store(site, &want) && planning.places(&want).next().is_none() && evicts()
+        })
+    };
 
-    let mut found = BTreeSet::new();
-    for model in planning.records(models.into_iter()) {
-        let mut request = Request::new(model.name.clone());
-        for origin in &origins {
-            request.hints.origin = *origin;
-            if planning.switches_at_own_endpoint(model, &request) {
-                found.insert(model.name.clone());
-            }
-        }
-    }
-    found
-}
-
-/// Whether a model's load on a node has to wait for evicted models to finish their requests.
-fn is_blocked(site: &Site<'_>, model: &ModelRecord) -> bool {
-    let mut leaving = site.node.loaded.iter().filter(|loaded| !site.holds.contains(loaded));
-    !site.node.loaded.contains(&model.name) && leaving.any(|other| is_active(site, other))
-}
-
-/// Whether a model is serving requests on a node, or did so within `IDLE_S`.
-fn is_active(site: &Site<'_>, model: &ModelName) -> bool {
-    let reported = site.reported_use(model);
-    site.node.busy.contains(model)
-        || reported.is_some_and(|used| used.class.is_some() && used.idle_s < IDLE_S)
+    let found =
+        models.into_iter().filter(|model| planning.sites.values().any(|site| switches_on(site, model)));
+    found.cloned().collect()
 }
 
 impl<'a> Planning<'a> {
-    fn switches_at_own_endpoint(&mut self, model: &'a ModelRecord, request: &Request) -> bool {
-        if !self.places(model, request).is_empty() {
-            return false;
-        }
+    /// `None` if the model is unknown, or its policy asks for no replica.
+    fn want_of(&self, waiter: Waiter<'a>) -> Option<Want<'a>> {
+        let Request { model, class, hints, .. } = waiter.request;
+        let model = self.state.catalogue.get(model)?;
+        let reason = if hints.is_job_line { Reason::OnlyForJob } else { Reason::Requested };
+        // Lines that are set aside for a larger Mac get a further replica, whose claim will be no stronger when held.
+        let is_further = hints.is_job_line && !hints.only_nodes.is_empty() && self.has_place(model);
+        let claim = if is_further { Claim::JobShare } else { Claim::InUse(Reverse(*class)) };
 
-        let crowded = self.crowded_sites(model, &self.permitted_nodes(request));
-        let mut sites = crowded.iter().filter_map(|id| self.sites.get(id));
-        sites.any(|site| self.giving_way(site, model, EvictionPriority::of(request, Some(site.id))).is_ok())
+        let want = Want { waiter: Some(waiter), ..self.want(model, (reason, claim)) };
+        (want.policy.replicas != Replicas::Count(0)).then_some(want)
     }
 
-    /// Cancels a pending switch to `model` on a node, because a better node was found. The evicted models that are
-    /// still loaded are assigned again.
-    fn undo_switch(&mut self, node: NodeId, model: &'a ModelRecord) {
-        let Some(site) = self.sites.get(&node) else {
-            return;
+    /// A grant on a permitted node that stores the model. With `needs_idle`, the node has no answers to wait for.
+    fn nearby(&mut self, want: &Want<'a>, needs_idle: bool) -> Option<Grant<'a>> {
+        // Demand for a model without any replica loads it on colleagues' laptops anyway.
+        let takes_any_laptop = want.reason == Reason::Requested && !self.has_place(want.model);
+        let choose = |planning: &Self| {
+            planning.choose(want, |site| {
+                let is_near = takes_any_laptop || !planning.is_personal(site, want);
+                let must_wait =
+                    || planning.room(site, want).is_ok_and(|victims| site.awaits_answers(&victims));
+                is_near && can_answer_from_store(site, want) && !(needs_idle && must_wait())
+            })
         };
-        let leaving = self.records(site.node.loaded.iter().filter(|loaded| !site.holds.contains(loaded)));
-        if self.state.placement.policy(&model.name).keeps_on(node)
-            || !self.unload(node, &model.name, "an idle node takes it instead".into())
+
+        let grant = choose(self);
+        let has_room = grant.as_ref().is_some_and(|grant| grant.victims.is_empty());
+        if !has_room && self.allow_last_resort(want.model) { choose(self) } else { grant }
+    }
+
+    /// A shared machine that copies the weights, or else, for a job, a colleague's laptop that has them.
+    fn distant(&self, want: &Want<'a>) -> Option<Grant<'a>> {
+        let name = &want.model.name;
+        if self.holders(name).any(|site| site.serves(name) && may_answer(site, want)) || !self.may_add(want) {
+            return None;
+        }
+
+        let copy = self.want(want.model, (want.reason, want.claim.min(Claim::Needed)));
+        let may_copy = |site: &Site<'a>| {
+            let is_able =
+                site.takes_copies() && site.needs_automatic_copy(&copy) && !site.has_given_up(want.model);
+            is_able && may_answer(site, want)
+        };
+        let has_weights =
+            |site: &Site<'a>| want.reason == Reason::OnlyForJob && can_answer_from_store(site, want);
+        self.choose(&copy, may_copy).or_else(|| self.choose(want, has_weights))
+    }
+
+    fn refusal(&self, want: &Want<'a>) -> Option<String> {
+        let mut storing = self.sites.values().filter(|site| can_answer_from_store(site, want));
+        storing.find_map(|site| self.room(site, want).err()?.refusal(site))
+    }
+
+    /// Whether the model's policy allows one more replica than the plan has. Disconnected nodes count, because the
+    /// leader may still reach them, and would remove the surplus at once.
+    fn may_add(&self, want: &Want<'a>) -> bool {
+        let targets = self.state.plan.nodes.values();
+        let planned = targets.filter(|target| target.models.contains_key(&want.model.name)).count();
+        !matches!(want.policy.replicas, Replicas::Count(count) if planned >= count as usize)
+    }
+
+    /// Cancels a promise, because a better node was found. The evicted models that are still loaded are assigned again.
+    fn undo_switch(&mut self, node: NodeId, want: &Want<'a>) {
+        let leaving: Vec<_> = self.sites.get(&node).into_iter().flat_map(Site::leaving).collect();
+        if want.policy.keeps_on(node)
+            || !self.unload(node, &want.model.name, "another node takes it instead".into())
         {
             return;
         }
 
         for other in leaving {
-            if self.can_load(node, other, &self.state.placement.policy(&other.name)) {
-                self.load(node, other, "it is in use, and need not give way any more".into());
+            if self.sites.get(&node).is_some_and(|site| site.admits(&self.want(other, STORED), &[]).is_ok()) {
+                let reason = "it is in use, and need not give way any more".into();
+                self.make_move(Move { model: other.name.clone(), node, load: true, reason });
             }
         }
     }
 
     /// The nodes on which a request's model is placed, and that may serve the request.
-    fn places(&self, model: &ModelRecord, request: &Request) -> Vec<&Site<'a>> {
-        let policy = self.state.placement.policy(&model.name);
-        let holders = self.sites.values().filter(|site| site.is_place_of(model, &policy));
-        holders.filter(|site| self.may_answer(site, request)).collect()
+    fn places(&self, want: &Want<'a>) -> impl Iterator<Item = &Site<'a>> {
+        self.holders(&want.model.name).filter(|site| site.is_place_of(want.model) && may_answer(site, want))
     }
+}
 
-    fn may_answer(&self, site: &Site<'a>, request: &Request) -> bool {
-        self.state.rank_for(RequestScope::of(request), site.id, site.node.audience).is_some()
-    }
+fn may_answer(site: &Site<'_>, want: &Want<'_>) -> bool {
+    let scope = want.waiter.map(|waiter| RequestScope::of(waiter.request));
+    scope.is_some_and(|scope| site.state.rank_for(scope, site.id, site.node.audience).is_some())
+}
 
-    fn permitted_nodes(&self, request: &Request) -> Vec<NodeId> {
-        self.sites.values().filter(|site| self.may_answer(site, request)).map(|site| site.id).collect()
-    }
+fn can_answer_from_store(site: &Site<'_>, want: &Want<'_>) -> bool {
+    site.stored(want.model).is_some() && may_answer(site, want)
+}
 
-    /// The `permitted` nodes that store the model without having it assigned, and could load it after evicting other
-    /// models.
-    fn crowded_sites(&mut self, model: &'a ModelRecord, permitted: &[NodeId]) -> Vec<NodeId> {
-        let policy = self.state.placement.policy(&model.name);
-        if policy.replicas == Replicas::Count(0) {
-            return Vec::new();
-        }
+/// Whether a request's model is promised to a node, and waits there for evicted models.
+fn is_blocked(site: &Site<'_>, request: &Request) -> bool {
+    !site.node.loaded.contains(&request.model)
+        && (site.awaits_answers(&[]) || is_outranked(site, request.class))
+}
 
-        let mut usable = Vec::new();
-        for site in self.sites.values_mut().filter(|site| permitted.contains(&site.id)) {
-            // Nothing is evicted on a node that the model was moved off, although `unplaced` would allow the load.
-            site.unplaced.remove(&model.name);
-            let is_new_place = site.stored(model).is_some() && !site.holds.contains(&model.name);
-            if is_new_place && site.may_take(model, &policy).is_ok() && site.could_ever_run(model) {
-                usable.push(site.id);
-                site.unplaced.insert(&model.name);
-            }
-        }
-        usable
-    }
-
-    /// Picks the least disruptive switch on any of these nodes. If none can evict, the error is the first reason given.
-    fn least_disruptive(
-        &self,
-        nodes: &[NodeId],
-        model: &ModelRecord,
-        priority: EvictionPriority,
-    ) -> Result<Eviction, Option<String>> {
-        let mut evictions = Vec::new();
-        let mut refusal = None;
-        for site in nodes.iter().filter_map(|id| self.sites.get(id)) {
-            match self.giving_way(site, model, priority) {
-                Ok(victims) => evictions.push(self.eviction(site, &victims, priority)),
-                Err(why) => refusal = refusal.or(why),
-            }
-        }
-        evictions.into_iter().min_by_key(|eviction| eviction.disruption).ok_or(refusal)
-    }
-
-    fn eviction(&self, site: &Site<'a>, victims: &[&ModelRecord], priority: EvictionPriority) -> Eviction {
-        let victims: Vec<_> = victims.iter().map(|victim| victim.name.clone()).collect();
-        let is_last = |victim| self.other_shared_replicas(site, victim).next().is_none();
-        let disruption = Disruption {
-            takes_last_replica: priority.is_line && victims.iter().any(is_last),
-            // Models that the plan has already removed from the node have to finish their requests too.
-            is_active: site.node.loaded.iter().any(|loaded| {
-                (victims.contains(loaded) || !site.holds.contains(loaded)) && is_active(site, loaded)
-            }),
-            latest_use_s: self.latest_use_s(&victims),
-            models: victims.len(),
-            node: site.id,
-        };
-        Eviction { disruption, victims }
-    }
+/// Whether a node keeps an evicted model for a more urgent class, which may go on for hours.
+fn is_outranked(site: &Site<'_>, class: Class) -> bool {
+    site.leaving().filter_map(|other| site.reported_use(&other.name)?.class).any(|user| user < class)
 }

@@ -169,6 +169,11 @@ impl JobRecord {
         self.spec.lines.saturating_sub(self.totals.lines())
     }
 
+    /// Whether the job may still send lines for a model. The state does not list the models of a job that has several.
+    pub fn may_use(&self, model: &ModelName) -> bool {
+        self.status == JobStatus::InProgress && self.spec.model.as_ref().is_none_or(|own| own == model)
+    }
+
     /// The time at which the job ended, if it did so with this status.
     pub fn ended_as(&self, status: JobStatus) -> Option<u64> {
         self.times.ended_s.filter(|_| self.status == status)

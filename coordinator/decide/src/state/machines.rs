@@ -2,8 +2,9 @@
 
 use std::cmp::Reverse;
 
+use pomona_common::policy::key::KeyTerms;
 use pomona_common::policy::spending::IngressId;
-use pomona_common::{BatchId, BatchOwner, FileId, MachineRole, NodeId};
+use pomona_common::{BatchId, BatchOwner, FileId, MachineRole, NodeId, Pools};
 
 use super::ClusterState;
 use crate::records::batch_jobs::JobRecord;
@@ -40,6 +41,16 @@ impl ClusterState {
             BatchOwner::Keyless(IngressId::Coordinator(number)) => self.node_beside(number),
             BatchOwner::Key(_) => None,
         }
+    }
+
+    /// The terms of the key that submitted a job.
+    pub fn job_terms(&self, owner: BatchOwner) -> Option<&KeyTerms> {
+        Some(&self.keys.keys.get(&owner.key()?)?.terms)
+    }
+
+    /// The kinds of machine that a job's lines may use.
+    pub fn job_pools(&self, owner: BatchOwner) -> Pools {
+        self.job_terms(owner).map(KeyTerms::reach).unwrap_or_default()
     }
 
     /// The owner of what a caller creates now. Both endpoints of one machine give the same one.

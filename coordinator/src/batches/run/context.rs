@@ -109,11 +109,10 @@ impl Context {
     /// Has a member load the model that may hold an owner's waiting line of so many tokens.
     pub(super) async fn load_for(&self, owner: BatchOwner, model: &ModelName, room: &Room, tokens: u32) {
         let state = self.replica().known();
-        let key = owner.key().and_then(|key| state.keys.keys.get(&key));
 
         let mut line = Request::new(model.clone());
         line.class = Class::Batch;
-        line.pools = key.map(|key| key.terms.reach()).unwrap_or_default();
+        line.pools = state.job_pools(owner);
         line.hints.is_job_line = true;
         line.hints.origin = state.job_origin(owner);
         line.hints.only_nodes = room.unloaded_for(tokens);

@@ -94,8 +94,7 @@ impl Members {
     }
 
     pub(super) fn room(&self, state: &ClusterState, owner: BatchOwner, model: &ModelRecord) -> Room {
-        let key = owner.key().and_then(|key| state.keys.keys.get(&key));
-        let pools = key.map(|key| key.terms.reach()).unwrap_or_default();
+        let pools = state.job_pools(owner);
         // A machine whose owner declines is a closed holder.
         let scope = RequestScope::of_batch(&model.name, &pools, None);
         let policy = state.placement.policies.get(&model.name);

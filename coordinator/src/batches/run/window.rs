@@ -2,7 +2,6 @@
 
 use pomona_api::IngressStats;
 use pomona_clocks::wall_s;
-use pomona_common::policy::key::KeyTerms;
 use pomona_common::{Audience, BatchOwner, Class, ModelName, NodeId};
 use pomona_decide::batch_slots::{batch_slots, lines_of_key, lines_on_node};
 use pomona_decide::{ClusterState, RequestScope};
@@ -84,8 +83,8 @@ pub(super) fn demand(
     model: Option<ModelName>,
     bytes: u64,
 ) -> Demand {
-    let terms = owner.key().and_then(|key| Some(&state.keys.keys.get(&key)?.terms));
-    let destination = Destination { model, pools: terms.map(KeyTerms::reach).unwrap_or_default() };
+    let terms = state.job_terms(owner);
+    let destination = Destination { model, pools: state.job_pools(owner) };
     Demand {
         owner,
         window: window(capacities(state, sessions, &destination, state.job_origin(owner)).into_iter()),

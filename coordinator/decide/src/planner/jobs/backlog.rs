@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::policy::key::KeyTerms;
 use pomona_common::{BatchOwner, ModelName, ModelRecord, NodeId, Pools};
 
-use super::obstacle::JobObstacle;
 use crate::batch_slots::lines_on_node;
-use crate::fallback::RequestScope;
 use crate::planner::Planning;
-use crate::planner::copies::SHARED_REPLICAS;
-use crate::planner::fit::Site;
+use crate::planner::claims::SHARED_REPLICAS;
+use crate::planner::obstacle::Obstacle;
+use crate::planner::site::Site;
 use crate::records::batch_jobs::JobStatus;
 use crate::state::ClusterState;
 
@@ -25,67 +23,70 @@ const LOAD_BYTES_PER_S: u64 = 1 << 30;
 const LOAD_OVERHEAD_S: u64 = 5;
 
 /// The running batch jobs of one owner with one model.
-pub(super) struct Backlog<'a> {
+pub(in crate::planner) struct Backlog<'a> {
     pub(super) model: &'a ModelRecord,
     pub(super) owner: BatchOwner,
-    pub(super) terms: Option<&'a KeyTerms>,
-    pools: Pools,
-    origin: Option<NodeId>,
-    remaining_lines: u64,
+    pub(super) pools: Pools,
+    pub(super) origin: Option<NodeId>,
+    /// Without the lines of jobs that have several models.
+    pub(super) remaining_lines: u64,
     finished_lines: u64,
     /// Seconds since the start of the oldest job.
     elapsed_s: u64,
 }
 
-/// Groups running jobs by model and owner. A job that uses several models is skipped, since the cluster state does not
-/// list them.
-pub(super) fn backlogs(state: &ClusterState, now_s: u64) -> Vec<Backlog<'_>> {
-    let mut found: BTreeMap<(&ModelName, BatchOwner), Backlog<'_>> = BTreeMap::new();
+/// Groups running jobs by model and owner. The state does not list the models of a job that has several, so such a job
+/// counts for every model that was loaded for a job or has just had lines.
+pub(in crate::planner) fn backlogs<'a>(
+    state: &'a ClusterState,
+    sites: &BTreeMap<NodeId, Site<'a>>,
+    now_s: u64,
+) -> Vec<Backlog<'a>> {
+    let has_lines = |site: &Site<'a>, model: &ModelName| {
+        site.is_for_job(model)
+            || site.reported_use(model).is_some_and(|used| used.has_only_jobs && used.class.is_some())
+    };
+
+    let mut found = BTreeMap::new();
     for job in state.batches.jobs.values().filter(|job| job.status == JobStatus::InProgress) {
-        let Some(model) = job.spec.model.as_ref().and_then(|name| state.catalogue.get(name)) else {
-            continue;
+        let models: Vec<_> = match &job.spec.model {
+            Some(name) => state.catalogue.get(name).into_iter().collect(),
+            None => sites
+                .values()
+                .flat_map(|site| site.held().filter(|held| has_lines(site, &held.name)))
+                .collect(),
         };
 
         let owner = job.spec.owner;
-        let backlog =
-            found.entry((&model.name, owner)).or_insert_with(|| Backlog::empty(state, model, owner));
-        backlog.remaining_lines += u64::from(job.remaining());
-        backlog.finished_lines += u64::from(job.totals.lines());
-        backlog.elapsed_s = backlog.elapsed_s.max(now_s.saturating_sub(job.spec.created_s));
+        for model in models {
+            let backlog = found.entry((&model.name, owner)).or_insert_with(|| Backlog {
+                model,
+                owner,
+                pools: state.job_pools(owner),
+                origin: state.job_origin(owner),
+                remaining_lines: 0,
+                finished_lines: 0,
+                elapsed_s: 0,
+            });
+            if job.spec.model.is_some() {
+                backlog.remaining_lines += u64::from(job.remaining());
+                backlog.finished_lines += u64::from(job.totals.lines());
+                backlog.elapsed_s = backlog.elapsed_s.max(now_s.saturating_sub(job.spec.created_s));
+            }
+        }
     }
     found.into_values().collect()
 }
 
-impl<'a> Backlog<'a> {
-    fn empty(state: &'a ClusterState, model: &'a ModelRecord, owner: BatchOwner) -> Self {
-        let terms = owner.key().and_then(|key| Some(&state.keys.keys.get(&key)?.terms));
-        Self {
-            model,
-            owner,
-            terms,
-            pools: terms.map(KeyTerms::reach).unwrap_or_default(),
-            origin: state.job_origin(owner),
-            remaining_lines: 0,
-            finished_lines: 0,
-            elapsed_s: 0,
-        }
-    }
-}
-
 impl<'a> Planning<'a> {
-    pub(super) fn may_take_lines(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> bool {
-        let scope = RequestScope::of_batch(&backlog.model.name, &backlog.pools, backlog.origin);
-        self.state.rank_for(scope, site.id, site.node.audience).is_some()
-    }
-
     /// The nodes that are assigned a backlog's model, and may run its requests.
     pub(super) fn replicas_for(&self, backlog: &Backlog<'a>) -> Vec<&Site<'a>> {
-        let holders = self.sites.values().filter(|site| site.serves(&backlog.model.name));
+        let holders = self.holders(&backlog.model.name).filter(|site| site.serves(&backlog.model.name));
         holders.filter(|site| self.may_take_lines(site, backlog)).collect()
     }
 
     /// Checks that the job will still have unsent requests by the time a node has copied and loaded its model.
-    pub(super) fn outlasts_copy(&self, backlog: &Backlog<'a>, site: &Site<'a>) -> Result<(), JobObstacle> {
+    pub(super) fn outlasts_copy(&self, backlog: &Backlog<'a>, site: &Site<'a>) -> Result<(), Obstacle<'a>> {
         let model = backlog.model;
         let replicas = self.replicas_for(backlog);
         let working: Vec<_> = replicas.iter().filter(|site| site.node.loaded.contains(&model.name)).collect();
@@ -94,7 +95,7 @@ impl<'a> Planning<'a> {
         let has_queue = working.iter().any(|site| site.node.queued.contains(&model.name));
         let lacks_second = replicas.iter().filter(|site| site.takes_copies()).count() < SHARED_REPLICAS;
         if working.is_empty() || !(has_queue || lacks_second) {
-            return Err(JobObstacle::NoQueue);
+            return Err(Obstacle::NoQueue);
         }
 
         // Count requests in flight as finished. This gives a lower bound on the remaining time, even before the first
@@ -106,7 +107,7 @@ impl<'a> Planning<'a> {
         let with_planned_s = at_present_s.saturating_mul(working.len() as u64) / replicas.len() as u64;
 
         let ready_s = self.copy_s(model, site) + model.weight_bytes / LOAD_BYTES_PER_S + LOAD_OVERHEAD_S;
-        if with_planned_s > ready_s { Ok(()) } else { Err(JobObstacle::EndsSoon) }
+        if with_planned_s > ready_s { Ok(()) } else { Err(Obstacle::EndsSoon) }
     }
 
     /// Estimated seconds until a node has a model's weights.

@@ -2,13 +2,14 @@
 
 use pomona_common::MachineRole;
 
-use super::backlog::{Backlog, backlogs};
-use super::obstacle::JobObstacle;
+use super::backlog::Backlog;
 use crate::batch_slots::lines_of_key;
 use crate::planner::Planning;
-use crate::planner::fit::Site;
+use crate::planner::claims::{Claim, Reason};
 use crate::planner::inventory::Inventory;
+use crate::planner::obstacle::Obstacle;
 use crate::planner::rejection::Rejected;
+use crate::planner::site::Site;
 use crate::records::batch_jobs::{JobRecord, JobStatus};
 use crate::state::ClusterState;
 
@@ -23,19 +24,18 @@ pub fn speed_limit(
     now_s: u64,
 ) -> Option<String> {
     let model = job.spec.model.as_ref().filter(|_| job.status == JobStatus::InProgress)?;
-    let mut backlogs = backlogs(state, now_s).into_iter();
-    let backlog = backlogs.find(|backlog| backlog.model.name == *model && backlog.owner == job.spec.owner)?;
     let planning = Planning::new(state, inventory, now_s);
+    let backlog = planning.backlogs_of(model).find(|backlog| backlog.owner == job.spec.owner)?;
 
-    let mut working = planning.replicas_for(&backlog);
+    let mut working = planning.replicas_for(backlog);
     working.retain(|site| site.node.loaded.contains(model));
     let slots = working.iter().map(|site| site.node.batch_slots).reduce(u32::saturating_add)?;
-    let of_key = backlog.terms.map_or(u32::MAX, |terms| lines_of_key(terms, Some(model)));
+    let of_key = state.job_terms(backlog.owner).map_or(u32::MAX, |terms| lines_of_key(terms, Some(model)));
     if of_key < slots {
         return Some(format!("its key's concurrency lets it use {of_key} of {slots} batch slots"));
     }
 
-    Some(planning.describe_machines(&backlog))
+    Some(planning.describe_machines(backlog))
 }
 
 impl<'a> Planning<'a> {
@@ -68,13 +68,13 @@ impl<'a> Planning<'a> {
     fn why_unused(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> Option<String> {
         let model = backlog.model;
         let why = if !site.holds.contains(&model.name) {
-            let obstacle = self.room_for_job(site, backlog).err();
+            let obstacle = self.check_replica(site, backlog).err();
             obstacle
                 .map_or_else(|| "it is about to get the model".to_owned(), |obstacle| obstacle.to_string())
         } else if !self.may_take_lines(site, backlog) {
-            JobObstacle::NotAllowed.to_string()
+            Obstacle::NotAllowed.to_string()
         } else if site.has_failed(model) {
-            JobObstacle::HasFailed.to_string()
+            Obstacle::HasFailed.to_string()
         } else if site.availability.is_draining() {
             "it is draining".to_owned()
         } else if site.awaits(model) {
@@ -87,5 +87,15 @@ impl<'a> Planning<'a> {
             return None;
         };
         Some(why)
+    }
+
+    fn check_replica(&self, site: &Site<'a>, backlog: &Backlog<'a>) -> Result<(), Obstacle<'a>> {
+        self.check_permitted(site, backlog)?;
+        if self.is_only_replica(site, backlog) {
+            return self.room(site, &self.want(backlog.model, (Reason::OnlyForJob, Claim::Needed))).map(drop);
+        }
+
+        self.room(site, &self.want(backlog.model, (Reason::JobShare, Claim::JobShare)))?;
+        self.outlasts_copy(backlog, site)
     }
 }

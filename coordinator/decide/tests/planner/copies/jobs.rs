@@ -1,6 +1,8 @@
 //! Replicas for long batch jobs. Model 0 is the team's chat model, and model 1 is the job's.
 
+mod claims;
 mod first_replicas;
+mod histories;
 mod sharing;
 
 use std::collections::BTreeMap;

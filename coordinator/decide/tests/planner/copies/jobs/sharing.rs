@@ -2,11 +2,11 @@
 
 use super::*;
 
-const OTHER_JOB: usize = 2;
+pub(super) const OTHER_JOB: usize = 2;
 const THIRD_JOB: usize = 3;
 
 /// Minis with room for one model, which all have the chat model loaded and store the jobs' models.
-fn minis(count: usize) -> World {
+pub(super) fn minis(count: usize) -> World {
     let mut world = World::new(&[18; 4]);
     (0..count).for_each(|i| world.join(i, (Rack, 32, 500, &[CHAT, JOB, OTHER_JOB, THIRD_JOB])));
     world.used(CHAT, QUARTER_HOUR_S);
@@ -17,7 +17,7 @@ fn minis(count: usize) -> World {
 
 impl World {
     /// Starts a long job, and lets all running jobs send lines until the plan rests.
-    fn run_job(&mut self, model: usize) {
+    pub(super) fn run_job(&mut self, model: usize) {
         self.start_job_of(BatchId::from_bits(model as u128), Some(model), 50_000);
 
         for _ in 0..20 {
@@ -37,7 +37,7 @@ impl World {
         panic!("the jobs do not settle");
     }
 
-    fn keep_busy(&mut self, nodes: &[usize], busy_s: u64) {
+    pub(super) fn keep_busy(&mut self, nodes: &[usize], busy_s: u64) {
         let used = ModelUse { class: Some(Class::Interactive), busy_s, ..ModelUse::default() };
         for i in nodes {
             self.node(*i).uses = Some([(name(CHAT), used)].into());

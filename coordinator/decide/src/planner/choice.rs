@@ -1,0 +1,209 @@
+//! Chooses the node for a wanted replica, and the models that it evicts there.
+
+use std::cmp::Reverse;
+
+use pomona_common::{MachineRole, ModelRecord, NodeId, Request};
+
+use crate::planner::Planning;
+use crate::planner::claims::{Claim, Reason, SHARED_REPLICAS, UNUSED_S};
+use crate::planner::obstacle::Obstacle;
+use crate::planner::rejection::Rejected;
+use crate::planner::site::Site;
+use crate::records::placement::ModelPolicy;
+
+/// Maximum number of nodes that may be copying weights at once. No automatic copy starts at this limit.
+pub const MAX_CONCURRENT_COPIES: usize = 4;
+/// Maximum number of concurrent transfers of one model, since all of them may read from a single laptop.
+const MAX_RUNNING_PER_MODEL: usize = 2;
+/// Maximum number of unfinished transfers of one model, including failed transfers, so that damaged weights do not
+/// spread to every node.
+const MAX_UNFINISHED_PER_MODEL: usize = 4;
+
+/// A replica that is wanted with a claim.
+pub(super) struct Want<'a> {
+    pub(super) model: &'a ModelRecord,
+    pub(super) policy: ModelPolicy,
+    pub(super) is_in_demand: bool,
+    pub(super) reason: Reason,
+    pub(super) claim: Claim,
+    /// `None` for the planner's own wants.
+    pub(super) waiter: Option<Waiter<'a>>,
+}
+
+/// A request that waits for the replica, on a node that stores the model.
+#[derive(Clone, Copy)]
+pub(super) struct Waiter<'a> {
+    pub(super) request: &'a Request,
+    /// The node on the machine whose HTTP endpoint received the request.
+    pub(super) ingress: Option<NodeId>,
+}
+
+pub(super) struct Grant<'a> {
+    pub(super) node: NodeId,
+    pub(super) victims: Vec<&'a ModelRecord>,
+    /// Number of nodes that could take the replica.
+    pub(super) candidates: usize,
+}
+
+/// The cost of a grant. Compared field by field; the smallest wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    strongest_victim: Option<Claim>,
+    awaits_answers: bool,
+    latest_use_s: Option<u64>,
+    victims: usize,
+    is_laptop: bool,
+    shortens_offered_context: bool,
+    points: Reverse<i64>,
+}
+
+impl<'a> Planning<'a> {
+    pub(super) fn want(&self, model: &'a ModelRecord, (reason, claim): (Reason, Claim)) -> Want<'a> {
+        let policy = self.state.placement.policy(&model.name);
+        let is_in_demand = self.state.placement.is_in_demand(&model.name, self.now_s);
+        Want { model, policy, is_in_demand, reason, claim, waiter: None }
+    }
+
+    /// The cheapest grant among the eligible nodes that lack the model. Among equal costs the lowest id wins.
+    pub(super) fn choose(
+        &self,
+        want: &Want<'a>,
+        is_eligible: impl Fn(&Site<'a>) -> bool,
+    ) -> Option<Grant<'a>> {
+        let lacking =
+            self.sites.values().filter(|site| is_eligible(site) && !site.holds.contains(&want.model.name));
+        let able: Vec<_> = lacking.filter_map(|site| Some((site, self.room(site, want).ok()?))).collect();
+
+        let (site, victims) = able.iter().min_by_key(|(site, victims)| self.cost(site, want, victims))?;
+        Some(Grant { node: site.id, victims: victims.clone(), candidates: able.len() })
+    }
+
+    fn cost(&self, site: &Site<'a>, want: &Want<'a>, victims: &[&'a ModelRecord]) -> Cost {
+        // A policy's replicas go by score alone, as `remove_surplus` does.
+        let has_drawbacks = want.reason >= Reason::Requested;
+        Cost {
+            strongest_victim: victims.iter().map(|victim| self.claim(site, victim)).max(),
+            awaits_answers: site.awaits_answers(victims),
+            latest_use_s: victims.iter().map(|victim| self.state.placement.used_s(&victim.name)).max(),
+            victims: victims.len(),
+            is_laptop: has_drawbacks && site.record.role == MachineRole::Laptop,
+            shortens_offered_context: has_drawbacks && self.shortens_offered_context(site, want.model, &[]),
+            points: Reverse(self.score(site, want.model, &want.policy).points),
+        }
+    }
+
+    /// The models that a node evicts for a want, which may be none, or else what stands in its way.
+    pub(super) fn room(
+        &self,
+        site: &Site<'a>,
+        want: &Want<'a>,
+    ) -> Result<Vec<&'a ModelRecord>, Obstacle<'a>> {
+        let victims = match site.admits(want, &[]) {
+            Ok(()) => Vec::new(),
+            Err(
+                shortage @ (Rejected::TooLarge { .. }
+                | Rejected::TooLargeForGpu { .. }
+                | Rejected::NoMemoryNow { .. }),
+            ) => self.victims(site, want, shortage)?,
+            Err(rejected) => return Err(Obstacle::Rejected(rejected)),
+        };
+        if site.has_given_up(want.model) && (want.waiter.is_some() || !victims.is_empty()) {
+            return Err(Obstacle::HasFailed);
+        }
+        if want.waiter.is_some() {
+            return Ok(victims);
+        }
+
+        site.admits(want, &victims).map_err(Obstacle::Rejected)?;
+        if want.claim == Claim::JobShare && self.shortens_offered_context(site, want.model, &victims) {
+            return Err(Obstacle::ShortensContext);
+        }
+        if site.needs_automatic_copy(want) && !self.may_start_copy(want.model) {
+            return Err(Obstacle::OtherCopiesFirst);
+        }
+        Ok(victims)
+    }
+
+    /// The fewest and weakest models whose eviction ends a `shortage` of memory. A needless victim would be loaded again.
+    fn victims(
+        &self,
+        site: &Site<'a>,
+        want: &Want<'a>,
+        shortage: Rejected,
+    ) -> Result<Vec<&'a ModelRecord>, Obstacle<'a>> {
+        let Want { model, policy, waiter, .. } = want;
+        let may_compress = waiter.is_some() && site.may_compress();
+        let suffice = |victims: &[&ModelRecord]| match site.fits(model, victims) {
+            Err(Rejected::NoMemoryNow { .. }) => may_compress,
+            Ok(()) | Err(Rejected::Pressure(_)) => true,
+            Err(_) => false,
+        };
+        let held: Vec<_> = site.held().collect();
+        let is_last_resort = site.quarantines(&model.name) || site.relocates(&model.name, policy);
+        if is_last_resort || suffice(&[]) || !suffice(&held) {
+            return Err(Obstacle::Rejected(shortage));
+        }
+
+        let is_personal = self.is_personal(site, want);
+        let (mut victims, staying): (Vec<_>, Vec<_>) = held.into_iter().partition(|other| {
+            let claim = self.claim(site, other);
+            claim == Claim::Leftover || (!is_personal && self.may_evict(site, want, other, claim))
+        });
+        if !suffice(&victims) {
+            let largest = staying.into_iter().max_by_key(|other| site.need(other)).filter(|_| !is_personal);
+            return Err(largest.map_or(Obstacle::IsPersonal, |other| Obstacle::ModelStays(&other.name)));
+        }
+
+        let is_idle = |other: &ModelRecord| !site.node.busy.contains(&other.name);
+        victims
+            .sort_by_cached_key(|other| (Reverse(self.claim(site, other)), is_idle(other), self.rank(other)));
+        for spared in victims.clone() {
+            let others: Vec<_> = victims.iter().copied().filter(|other| other.name != spared.name).collect();
+            if suffice(&others) {
+                victims = others;
+            }
+        }
+        Ok(victims)
+    }
+
+    fn may_evict(&self, site: &Site<'a>, want: &Want<'a>, held: &ModelRecord, claim: Claim) -> bool {
+        let (name, is_in_use) = (&held.name, matches!(claim, Claim::InUse(_)));
+        let Some(is_line) = want.waiter.map(|waiter| waiter.request.hints.is_job_line) else {
+            let is_within_floor = || {
+                !self.is_idle_for(site, name, UNUSED_S)
+                    || self.other_shared_replicas(site, name).count() < SHARED_REPLICAS
+            };
+            let is_spared = want.claim == Claim::JobShare && !site.lacks_source(held) && is_within_floor();
+            return claim < want.claim && !is_spared;
+        };
+
+        // A node up to version 0.5.0 cuts running answers off, and does not say whose they are.
+        let is_unsafe = (site.node.lacks_turns && site.node.busy.contains(name))
+            || (is_line && is_in_use && site.node.uses.is_none());
+        // Requests of one class take turns, which the node times.
+        let has_turn = claim < want.claim || (is_in_use && claim == want.claim);
+        has_turn && !is_unsafe && !(is_line && site.awaits_first_line(held))
+    }
+
+    /// Whether a node evicts only leftovers for a want, because the want may not be its owner's.
+    pub(super) fn is_personal(&self, site: &Site<'a>, want: &Want<'a>) -> bool {
+        let is_laptop = site.record.role == MachineRole::Laptop;
+        if let Some(waiter) = want.waiter {
+            return is_laptop && waiter.ingress != Some(site.id);
+        }
+
+        // The state does not record where demand came from, but a lone laptop has only its own.
+        let coordinators = &self.state.coordinators;
+        let is_lone = self.state.nodes.len() == 1
+            && coordinators.len() <= 1
+            && coordinators.values().all(|record| record.laptop);
+        (is_laptop || !site.node.audience.is_team()) && !(is_lone && want.is_in_demand)
+    }
+
+    fn may_start_copy(&self, model: &ModelRecord) -> bool {
+        let unfinished = || self.holders(&model.name).filter(|site| site.awaits(model));
+        unfinished().filter(|site| site.serves(&model.name)).count() < MAX_RUNNING_PER_MODEL
+            && unfinished().count() < MAX_UNFINISHED_PER_MODEL
+            && self.sites.values().filter(|site| site.is_copying()).nth(MAX_CONCURRENT_COPIES - 1).is_none()
+    }
+}
