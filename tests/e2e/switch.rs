@@ -89,6 +89,28 @@ fn unload(port: u16, model: &str) -> (u16, Value) {
 }
 
 #[test]
+fn a_pull_to_a_mac_without_room_is_refused_and_a_pin_evicts() {
+    let mut office = Machine::empty();
+    let folder = office.path("c");
+    model_folder::write_wide(&folder, 5, WIDTH);
+    office.json(&["pull", folder.to_str().unwrap(), "--name", "c"]);
+    office.start_up(ECHO);
+    let mut mini = with_room_for_one();
+    mini.join(&office, &["token", "create", "--role", "rack", "--name", "mini"]);
+    mini.start_node(ECHO);
+    let has_loaded =
+        |model| crate::sleep::seen(&office, "mini")["report"]["engine"]["models"][model].is_object();
+    eventually("one is loaded", SOON, || has_loaded("a"));
+
+    let (ok, out, errors) = office.pomona(&["pull", "c", "--node", "mini"]);
+    assert!(!ok && format!("{out}{errors}").contains("room for"), "{out}{errors}");
+    assert!(has_loaded("a") && !mini.path("node/models/c").exists());
+
+    office.json(&["model", "place", "c", "--pin", "mini"]);
+    eventually("the pinned model has replaced the unused one", SOON, || has_loaded("c") && !has_loaded("a"));
+}
+
+#[test]
 fn twenty_alternating_requests_are_all_answered() {
     let desk = desk();
     let ports = [desk.node, desk.node, desk.coordinator].into_iter().cycle();

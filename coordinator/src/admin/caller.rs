@@ -23,11 +23,6 @@ impl AdminCaller {
     pub(super) fn rented_node(&self) -> Option<NodeId> {
         self.origin.node().filter(|_| self.role == Role::Rented)
     }
-
-    /// The same author, for undoing a temporary change. That has to work after the author's grant is revoked.
-    pub(super) fn for_cleanup(self) -> Self {
-        Self { origin: Caller::Local, ..self }
-    }
 }
 
 impl FromRequestParts<Admin> for AdminCaller {

@@ -13,6 +13,7 @@ use super::pulls::{copying_stage, progress};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, not_found, unavailable};
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
+use crate::nodes::order_book::Requester;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::COPY_TO_NODE, copy)
@@ -37,7 +38,7 @@ async fn copy(
         )),
         rejected => conflict(format!("{model} is not copied to {node}: {rejected}")),
     };
-    let requested = admin.backend.sessions.requested_copies(id);
+    let requested = admin.backend.sessions.requested_copies(id, Requester::Owner);
     let connected = admin.backend.sessions.get(id);
     let Some(connected) = connected.filter(|connected| connected.snapshot().report.is_some()) else {
         let reason = "its node is not connected";
@@ -65,7 +66,7 @@ async fn copy(
     } else {
         if !requested.contains(&model) {
             record_action(&admin, "model.pull", name, node.clone()).await;
-            admin.backend.sessions.request_copy(id, &model);
+            admin.backend.sessions.request_copy(id, &model, Requester::Owner);
         }
         copy_stage(&admin, (id, &connected), record)
     };

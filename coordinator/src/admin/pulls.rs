@@ -1,21 +1,20 @@
-//! Brings a model to nodes for an operator: one node downloads it, and temporary pins make the others copy it.
+//! Brings a model to nodes for an operator: one node downloads it, and the others copy it outside the plan.
 //!
 //! Nothing is stored for a pull. Its progress is read from the nodes, so any coordinator reports it, and repeating the
 //! request resumes it.
 
+mod copies;
 mod progress;
 mod targets;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pomona_admin::access::Caller;
-use pomona_admin::models::{self as api, PULL_POLL_INTERVAL, Pull, PullRequest, PullWatch, Stage};
+use pomona_admin::models::{self as api, PULL_POLL_INTERVAL, Pull, PullRequest, Stage};
 use pomona_admin::unknown_name;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
-use pomona_common::{MachineRole, ModelName, NodeId, limits};
-use pomona_decide::{Command, Replicas};
+use pomona_common::{ModelName, NodeId, limits};
+use pomona_decide::Command;
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::progress::is_offered;
@@ -24,7 +23,7 @@ use self::targets::{Candidate, candidates, downloader, select};
 use super::audit::record_action;
 use super::membership::named;
 use super::models::call_store;
-use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable, write};
+use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable};
 use crate::nodes::model_updates::taken_name;
 
 const MAX_RUNNING_PULLS: usize = 16;
@@ -49,7 +48,7 @@ impl Running {
         }
         let own = pull.clone();
         let task = self.tasks.spawn(async move {
-            if let Err(error) = finish(admin, &own).await {
+            if let Err(error) = finish(&admin, &own).await {
                 tracing::warn!(model = %own.model, %error, "a pull did not finish");
             }
         });
@@ -149,9 +148,8 @@ async fn list_download(admin: &AdminCaller, pull: &Pull) -> Option<()> {
     Some(())
 }
 
-/// Waits for the download, and pins the model until its copies have ended.
-async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
-    let admin = &caller;
+/// Waits for the download, and then for the copies.
+async fn finish(admin: &AdminCaller, pull: &Pull) -> Result<(), AdminError> {
     let downloaded = async {
         // Outlasts a disconnection of the downloader, which keeps downloading.
         while !is_offered(admin, &pull.model) {
@@ -165,48 +163,5 @@ async fn finish(caller: AdminCaller, pull: &Pull) -> Result<(), AdminError> {
     };
     tokio::time::timeout(limits::COPY_TIMEOUT, downloaded).await.map_err(unavailable)??;
 
-    let (state, model) = (current(admin).await?, &pull.model);
-    let mut policy = state.placement.policy(model);
-    let is_new = |id: &NodeId| state.nodes.contains_key(id) && !policy.pins.contains(id);
-    let added: BTreeSet<NodeId> = pull.nodes.iter().copied().filter(is_new).collect();
-    policy.pins.extend(&added);
-    write(admin, Command::SetPolicy { model: model.clone(), policy }).await?;
-    let stopped: Vec<_> = pull.nodes.iter().copied().filter(|id| state.is_stopped_on(model, *id)).collect();
-    admin.backend.dispatcher.resume(model, &stopped).await;
-
-    // An operator's pull to the laptop at hand is its owner's, and so runs on battery too.
-    let is_at_hand = |id: &&NodeId| match caller.origin {
-        Caller::Node(node) => node == **id,
-        Caller::Local => state.coordinator_beside(**id) == Some(admin.backend.replica.number()),
-    };
-    let is_laptop = |id: &&NodeId| state.nodes.get(id).is_some_and(|node| node.role == MachineRole::Laptop);
-    if let Some(own) = pull.nodes.iter().filter(is_laptop).find(is_at_hand) {
-        admin.backend.sessions.request_copy(*own, model);
-    }
-
-    let copied = async {
-        let mut watch = PullWatch::default();
-        while !watch.has_ended(&progress(admin, pull).await) {
-            tokio::time::sleep(PULL_POLL_INTERVAL).await;
-        }
-    };
-    let _ = tokio::time::timeout(limits::COPY_TIMEOUT, copied).await;
-    unpin(&caller.for_cleanup(), model, &added).await
-}
-
-/// Removes the pull's pins, except where the policy alone would unload the new copy.
-async fn unpin(admin: &AdminCaller, model: &ModelName, added: &BTreeSet<NodeId>) -> Result<(), AdminError> {
-    let state = current(admin).await?;
-    let Some(record) = state.catalogue.get(model) else {
-        return Ok(());
-    };
-    let mut policy = state.placement.policy(model);
-    for (id, node) in state.nodes.iter().filter(|(id, _)| added.contains(id)) {
-        let has_arrived = admin.backend.sessions.get(*id).is_some_and(|node| node.snapshot().stores(record));
-        if !has_arrived || policy.replicas == Replicas::Everywhere && policy.is_in_pool(node.role) {
-            policy.pins.remove(id);
-        }
-    }
-    let model = model.clone();
-    write(admin, Command::SetPolicy { model, policy }).await.map(drop)
+    copies::follow(admin, pull).await
 }

@@ -6,10 +6,10 @@ use std::time::Instant;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{ModelName, NodeId, limits};
 use pomona_decide::ClusterState;
-use pomona_decide::planner::policy_allows_copy;
+use pomona_decide::planner::{Rejected, policy_allows_copy};
 
 use crate::nodes::connected::Connected;
-use crate::nodes::order_book::{Obstacle, Order, Sources};
+use crate::nodes::order_book::{Obstacle, Order, Requester, Sources};
 use crate::nodes::rented::may_dial;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::wanted_copies::{Receiver, listed_name};
@@ -29,6 +29,7 @@ pub(crate) fn unsent(
         missing.iter().map(|model| receiver.holders(model).map(|holders| sources(receiver, holders)));
     let wanted = missing.iter().map(|model| &model.record).zip(sources).collect();
 
+    let pulled = sessions.requested_copies(node, Requester::Operator);
     let mut books = sessions.order_books.lock();
     if !books.contains_key(&node) {
         books.retain(|id, _| state.nodes.contains_key(id));
@@ -38,15 +39,19 @@ pub(crate) fn unsent(
         return Vec::new();
     }
     let wanted = book.set_waits(wanted);
-    book.update(wanted, |order| obstacle(receiver, order), Instant::now())
+    book.update(wanted, |order| obstacle(receiver, order, &pulled), Instant::now())
 }
 
 fn forget_ended_requests(state: &ClusterState, node: NodeId, connected: &Connected, sessions: &Sessions) {
     let snapshot = connected.snapshot();
     if let Some(book) = sessions.order_books.lock().get_mut(&node) {
-        book.requested.retain(|name, since| {
-            let is_allowed =
-                state.catalogue.contains_key(name) && policy_allows_copy(state, node, name).is_ok();
+        book.requested.retain(|(name, by), since| {
+            let is_allowed = match by {
+                Requester::Owner => {
+                    state.catalogue.contains_key(name) && policy_allows_copy(state, node, name).is_ok()
+                }
+                Requester::Operator => may_wait(state, node, name, std::slice::from_ref(name)),
+            };
             let is_missing = snapshot.stored_as(name).is_none_or(|own| state.is_replaced(name, &own.digests));
             is_allowed && is_missing && since.elapsed() < limits::COPY_TIMEOUT
         });
@@ -64,9 +69,10 @@ pub(crate) fn absence(
         return Some(wait.to_string());
     }
 
+    let pulled = sessions.requested_copies(node, Requester::Operator);
     let books = sessions.order_books.lock();
     let order = books.get(&node)?.open_order(model)?;
-    if !may_wait(state, node, &listed_name(&order.record)) {
+    if !may_wait(state, node, &listed_name(&order.record), &pulled) {
         return None;
     }
     if sessions.get(node).is_none() {
@@ -79,8 +85,12 @@ pub(crate) fn absence(
 }
 
 /// Whether a copy is still worth a wait: the model exists, and the node may have it and is not being drained.
-fn may_wait(state: &ClusterState, node: NodeId, model: &ModelName) -> bool {
-    let is_allowed = policy_allows_copy(state, node, model).is_ok();
+/// `pulled` are the models that an operator is pulling to the node.
+fn may_wait(state: &ClusterState, node: NodeId, model: &ModelName, pulled: &[ModelName]) -> bool {
+    let is_allowed = match policy_allows_copy(state, node, model) {
+        Err(Rejected::OtherPool(_)) => pulled.contains(model),
+        outcome => outcome.is_ok(),
+    };
     let is_draining = state.availability(node, pomona_clocks::wall_s()).is_draining();
     is_allowed && !is_draining && state.catalogue.contains_key(model)
 }
@@ -119,11 +129,11 @@ fn sources(receiver: Receiver<'_>, holders: Vec<(NodeId, Arc<Connected>)>) -> So
     Sources { direct, holders: holders.into_iter().map(|(id, _)| id).collect() }
 }
 
-fn obstacle(receiver: Receiver<'_>, order: &Order) -> Option<Obstacle> {
+fn obstacle(receiver: Receiver<'_>, order: &Order, pulled: &[ModelName]) -> Option<Obstacle> {
     let Receiver { state, sessions, node, connected } = receiver;
     let model = listed_name(&order.record);
     let has_arrived = connected.snapshot().find(&model, &order.record.digests).is_some();
-    if has_arrived || !may_wait(state, node, &model) {
+    if has_arrived || !may_wait(state, node, &model, pulled) {
         return Some(Obstacle::Final);
     }
 

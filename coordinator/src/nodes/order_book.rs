@@ -34,6 +34,15 @@ pub(crate) enum Obstacle {
     Absence,
 }
 
+/// Who has asked for a copy outside the plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Requester {
+    /// The owner of the node, whose copy runs on battery too.
+    Owner,
+    /// An operator, whose copy may leave the model's pools, as a pin does.
+    Operator,
+}
+
 #[derive(Debug)]
 pub(crate) struct Order {
     /// Kept for the cancellation, by when the catalogue may have lost the model.
@@ -56,8 +65,8 @@ pub(crate) struct OrderBook {
     orders: BTreeMap<ModelName, Order>,
     /// The wanted copies that must not run now. Their orders stay, and so does what has arrived.
     pub(crate) waits: BTreeMap<ModelName, CopyWait>,
-    /// Models that the node has asked for outside the plan, and since when.
-    pub(crate) requested: BTreeMap<ModelName, Instant>,
+    /// The copies that were asked for outside the plan, and since when.
+    pub(crate) requested: BTreeMap<(ModelName, Requester), Instant>,
 }
 
 impl OrderBook {
@@ -92,7 +101,7 @@ impl OrderBook {
 
     /// Ends a request, and the wait of an order that the plan does not want.
     pub(crate) fn withdraw(&mut self, model: &ModelName) {
-        self.requested.remove(model);
+        self.requested.retain(|(requested, _), _| requested != model);
         if let Some(order) = self.orders.get_mut(model) {
             order.is_withdrawn = true;
         }

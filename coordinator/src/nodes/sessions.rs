@@ -16,7 +16,7 @@ use crate::activity::flows::Flows;
 use crate::activity::telemetry::Collector;
 use crate::nodes::connected::Connected;
 use crate::nodes::copy_orders::{LastCopyOrders, VersionOrders};
-use crate::nodes::order_book::OrderBook;
+use crate::nodes::order_book::{OrderBook, Requester};
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
@@ -72,8 +72,16 @@ impl Sessions {
     }
 
     /// Orders a copy outside the plan.
-    pub(crate) fn request_copy(&self, node: NodeId, model: &ModelName) {
-        self.order_books.lock().entry(node).or_default().requested.insert(model.clone(), Instant::now());
+    pub(crate) fn request_copy(&self, node: NodeId, model: &ModelName, by: Requester) {
+        let mut books = self.order_books.lock();
+        books.entry(node).or_default().requested.insert((model.clone(), by), Instant::now());
+    }
+
+    /// Ends one request. The copy goes on if the plan or another request wants it.
+    pub(crate) fn end_request(&self, node: NodeId, model: &ModelName, by: Requester) {
+        if let Some(book) = self.order_books.lock().get_mut(&node) {
+            book.requested.remove(&(model.clone(), by));
+        }
     }
 
     pub(crate) fn withdraw_copy(&self, node: NodeId, model: &ModelName) {
@@ -93,9 +101,10 @@ impl Sessions {
         self.order_books.lock().get(&node).map(read)
     }
 
-    pub(crate) fn requested_copies(&self, node: NodeId) -> Vec<ModelName> {
+    pub(crate) fn requested_copies(&self, node: NodeId, by: Requester) -> Vec<ModelName> {
         let books = self.order_books.lock();
-        books.get(&node).into_iter().flat_map(|book| book.requested.keys().cloned()).collect()
+        let requests = books.get(&node).into_iter().flat_map(|book| book.requested.keys());
+        requests.filter(|(_, requester)| *requester == by).map(|(model, _)| model.clone()).collect()
     }
 
     pub(crate) fn offer(&self) -> Arc<TeamOffer> {

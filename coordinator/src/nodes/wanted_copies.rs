@@ -11,6 +11,7 @@ use pomona_decide::copy_sources::{CopyCause, CopyEnd, CopyWait, WantedCopy};
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
 use crate::nodes::model_updates::is_operator;
+use crate::nodes::order_book::Requester;
 use crate::nodes::rented::may_know;
 use crate::nodes::sessions::Sessions;
 
@@ -39,7 +40,8 @@ impl Receiver<'_> {
         let snapshot = self.connected.snapshot();
         let last_copies = sessions.last_copy_orders.of(node, state, || inventory(sessions));
         let updates = sessions.version_orders.of(node, state, || inventory(sessions));
-        let requested = sessions.requested_copies(node);
+        let requested = sessions.requested_copies(node, Requester::Owner);
+        let pulled = sessions.requested_copies(node, Requester::Operator);
 
         let own_pull = |name: &ModelName| {
             requested.contains(name).then(|| CopyCause::OwnPull { by_operator: is_operator(state, node) })
@@ -47,7 +49,9 @@ impl Receiver<'_> {
         let cause = |name: &ModelName| match own_pull(name) {
             _ if last_copies.contains(name) => CopyCause::LastCopy,
             Some(own_pull) => own_pull,
-            None if state.placement.policy(name).pins.contains(&node) => CopyCause::Pin,
+            None if pulled.contains(name) || state.placement.policy(name).pins.contains(&node) => {
+                CopyCause::Pin
+            }
             None => CopyCause::Automatic,
         };
 
@@ -57,6 +61,7 @@ impl Receiver<'_> {
             .filter(|name| !snapshot.removed.contains(*name) || state.placement.policy(name).copies_to(node))
             .chain(&last_copies)
             .chain(&requested)
+            .chain(&pulled)
             .filter(|name| snapshot.stored_as(name).is_none())
             .filter_map(|name| state.catalogue.get(name))
             .map(|record| MissingModel {

@@ -1,5 +1,7 @@
 //! Reads the progress of a pull from the nodes' reports and the plan.
 
+use std::collections::BTreeMap;
+
 use pomona_admin::models::{NodeProgress, Pull, Stage};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
@@ -13,6 +15,7 @@ use crate::admin::models::call_store;
 use crate::nodes::connected::Connected;
 use crate::nodes::fetch_orders;
 use crate::nodes::inventory::inventory;
+use crate::nodes::order_book::Requester;
 use crate::nodes::snapshot::Snapshot;
 
 /// Whether a connected node stores the catalogue's version of a model.
@@ -37,26 +40,37 @@ pub(in crate::admin) async fn progress(admin: &Admin, pull: &Pull) -> Vec<NodePr
         };
         return vec![on(id, stage)];
     }
-    // As if pinned, so that a node's verdict names its real obstacle before and after the pull's pins.
-    let mut pinned = (*state).clone();
-    let policy = pinned.placement.policies.entry(pull.model.clone()).or_default();
-    policy.pins.extend(&pull.nodes);
-    let explanation = explain(&pinned, &inventory(&admin.backend.sessions), &pull.model, wall_s());
+    let verdicts = verdicts(admin, &state, pull);
     let stage = |id: NodeId| {
         if let Some(waiting) = waiting_stage(admin, &state, id, &pull.model) {
             return waiting;
         }
 
-        let mut verdicts = explanation.iter().flat_map(|explanation| &explanation.nodes);
-        let verdict = verdicts.find(|(node, _)| *node == id).map(|(_, verdict)| verdict);
-        match (state.catalogue.get(&pull.model), admin.backend.sessions.get(id).zip(verdict)) {
-            (Some(record), Some((node, verdict))) => copy_stage(&node, record, verdict),
+        let is_ordered =
+            admin.backend.sessions.requested_copies(id, Requester::Operator).contains(&pull.model);
+        match (state.catalogue.get(&pull.model), admin.backend.sessions.get(id).zip(verdicts.get(&id))) {
+            (Some(record), Some((node, verdict))) => copy_stage(&node, record, verdict, is_ordered),
             (Some(_), None) => blocked(Rejected::Away),
             (None, _) => blocked("the model is not in the catalogue"),
         }
     };
     let known = state.nodes.keys().filter(|id| pull.nodes.contains(id));
     known.map(|id| on(*id, stage(*id))).collect()
+}
+
+/// Whether each node of a pull could take its model as if pinned, beside the models that other pulls are bringing.
+pub(super) fn verdicts(admin: &Admin, state: &ClusterState, pull: &Pull) -> BTreeMap<NodeId, Verdict> {
+    let mut trial = state.clone();
+    trial.placement.policies.entry(pull.model.clone()).or_default().pins.extend(&pull.nodes);
+    for (id, target) in &mut trial.plan.nodes {
+        let pulled = admin.backend.sessions.requested_copies(*id, Requester::Operator);
+        let others = pulled.into_iter().filter(|other| *other != pull.model);
+        target.models.extend(others.map(|other| (other, String::new())));
+    }
+
+    let explanation = explain(&trial, &inventory(&admin.backend.sessions), &pull.model, wall_s());
+    let all = explanation.into_iter().flat_map(|explanation| explanation.nodes);
+    all.filter(|(id, _)| pull.nodes.contains(id)).collect()
 }
 
 /// The stage of a copy that goes on by itself once its node or its source is back.
@@ -114,25 +128,27 @@ async fn download_stage(node: &Connected, model: &ModelName, listed: Option<&Mod
     Stage::Failed { reason }
 }
 
-fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict) -> Stage {
-    let snapshot = node.snapshot();
+fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict, is_ordered: bool) -> Stage {
+    let (snapshot, name) = (node.snapshot(), &record.name);
     let is_stored = snapshot.stores(record);
-    let running = snapshot.progress_of(&record.name);
-    let has_failed = snapshot.has_failed(&record.name);
+    let running = snapshot.progress_of(name);
+    let has_failed = snapshot.has_failed(name) && running.is_none();
+    // Another coordinator may have ordered the copy.
+    let has_begun = running.is_some() || snapshot.facts.interrupted_copies.contains(name);
+    let is_coming = is_ordered || has_begun || matches!(verdict, Verdict::Holds { .. });
+
     let reason = match verdict {
         Verdict::Holds { loaded: Some(true), .. } => return Stage::Ready,
-        Verdict::Holds { .. } if running.is_some() || !has_failed => {
-            let (done, total) = running.map_or((0, 0), |running| (running.done, running.total));
-            return if is_stored {
-                Stage::Loading { done, total }
-            } else {
-                copying_stage(&snapshot, &record.name)
-            };
-        }
-        Verdict::Holds { .. } if is_stored => {
+        Verdict::Cannot(rejected @ Rejected::OtherContents) => rejected.to_string(),
+        _ if !is_stored && has_failed => "the copy failed: see `pomona logs` there".to_owned(),
+        _ if !is_stored && is_coming => return copying_stage(&snapshot, name),
+        Verdict::Holds { .. } if has_failed => {
             "the engine failed to load it: see `pomona logs` there".to_owned()
         }
-        Verdict::Holds { .. } => "the copy failed: see `pomona logs` there".to_owned(),
+        Verdict::Holds { .. } => {
+            let (done, total) = running.map_or((0, 0), |running| (running.done, running.total));
+            return Stage::Loading { done, total };
+        }
         Verdict::Could(_) => format!("not planned there: see `pomona plan explain {}`", record.name),
         Verdict::Cannot(rejected) => rejected.to_string(),
     };
