@@ -421,6 +421,7 @@ impl SessionContext {
             CoordinatorMessage::Catalogue { applied, models } => {
                 coordinators.learn_catalogue(session.peer().role, applied, models);
                 self.instructed.set_catalogue(coordinators.catalogue());
+                self.fetcher.set_catalogue(&coordinators.catalogue());
             }
             CoordinatorMessage::Contexts(contexts) => {
                 coordinators.learn_contexts(session.peer().role, contexts)

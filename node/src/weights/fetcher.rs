@@ -1,5 +1,6 @@
 //! Fetches the models that this node is to hold and does not store yet, from nodes that a coordinator names.
 
+mod abandoned;
 mod history;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::abandoned::{SWEEP_INTERVAL, abandoned_copies};
 use self::history::History;
 use super::assembly::FetchEvent;
 use super::error::{FetchError, SourceFault};
@@ -46,6 +48,7 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct Fetcher {
     orders: mpsc::Sender<FetchOrder>,
     paused: watch::Sender<BTreeSet<ModelName>>,
+    listed: watch::Sender<Option<BTreeSet<ModelName>>>,
     status: Arc<Mutex<Status>>,
 }
 
@@ -73,8 +76,9 @@ impl Fetcher {
     ) -> Self {
         let (orders, receiver) = mpsc::channel(ORDER_QUEUE_CAPACITY);
         let status = Arc::<Mutex<Status>>::default();
-        let paused = watch::Sender::default();
+        let (paused, listed) = (watch::Sender::default(), watch::Sender::default());
         let worker = FetchWorker {
+            listed: listed.subscribe(),
             paused: paused.subscribe(),
             id,
             store,
@@ -91,7 +95,7 @@ impl Fetcher {
         tasks.spawn(async move {
             stop.run_until_cancelled(worker.run(receiver)).await;
         });
-        Self { orders, paused, status }
+        Self { orders, paused, listed, status }
     }
 
     /// Queues an order. A full queue drops it, and the coordinator's next change repeats it.
@@ -104,6 +108,11 @@ impl Fetcher {
         if let Some(models) = models {
             self.paused.send_if_modified(|paused| std::mem::replace(paused, models) != *paused);
         }
+    }
+
+    /// Sets the cluster's models, as a connected coordinator lists them. The copies of other models end.
+    pub(crate) fn set_catalogue(&self, catalogue: &[ModelRecord]) {
+        self.listed.send_replace(Some(catalogue.iter().map(|record| record.name.clone()).collect()));
     }
 
     /// Has the hub asked first from now on.
@@ -138,6 +147,8 @@ struct FetchWorker {
     credentials: Arc<Credentials>,
     pace: TransferThrottle,
     paused: watch::Receiver<BTreeSet<ModelName>>,
+    /// The names in the catalogue; `None` until a coordinator has sent it.
+    listed: watch::Receiver<Option<BTreeSet<ModelName>>>,
     status: Arc<Mutex<Status>>,
 }
 
@@ -151,15 +162,19 @@ struct Backlog {
 impl FetchWorker {
     /// Fetches one model at a time: together they would only share the link.
     async fn run(self, mut incoming: mpsc::Receiver<FetchOrder>) {
-        let (mut backlog, mut paused) = (Backlog::default(), self.paused.clone());
+        let (mut backlog, mut paused, mut listed) =
+            (Backlog::default(), self.paused.clone(), self.listed.clone());
         loop {
             while let Ok(order) = incoming.try_recv() {
                 self.note(&mut backlog, order);
             }
+            listed.mark_unchanged();
+            self.sweep(&mut backlog);
+
             let next = backlog.orders.next(&paused.borrow_and_update());
             let pause = match next {
                 Some(order) => self.attempt(&order, &mut backlog, &mut incoming).await,
-                None => Duration::MAX,
+                None => SWEEP_INTERVAL,
             };
 
             // A new order may name a source that has returned.
@@ -170,6 +185,7 @@ impl FetchWorker {
                     Err(_) => {}
                 },
                 Ok(()) = paused.changed() => {}
+                Ok(()) = listed.changed() => {}
             }
         }
     }
@@ -261,11 +277,31 @@ impl FetchWorker {
     }
 
     fn note(&self, backlog: &mut Backlog, order: FetchOrder) {
-        if !order.is_cancellation() {
-            return backlog.orders.add(order);
+        if order.is_cancellation() {
+            self.cancel(backlog, &order.record.name);
+        } else {
+            backlog.orders.add(order);
         }
+    }
 
-        let name = &order.record.name;
+    /// Ends the copies whose cancellation was lost, because this node was away and the coordinator has restarted.
+    fn sweep(&self, backlog: &mut Backlog) {
+        let Some(listed) = self.listed.borrow().clone() else {
+            return;
+        };
+
+        // After a start, orders may be about to arrive.
+        let has_all_orders = self.began.elapsed() >= SWEEP_INTERVAL;
+        let is_unwanted = |name: &ModelName| {
+            has_all_orders && !backlog.orders.has(name) && !self.paused.borrow().contains(name)
+        };
+        for name in abandoned_copies(&self.models, &listed, is_unwanted, pomona_clocks::settled_s()) {
+            tracing::info!(model = %name, "removing a partial copy that is no longer wanted");
+            self.cancel(backlog, &name);
+        }
+    }
+
+    fn cancel(&self, backlog: &mut Backlog, name: &ModelName) {
         self.forget(backlog, name);
 
         // A partial download would occupy the disk for good.

@@ -56,6 +56,10 @@ impl Orders {
         }
     }
 
+    pub(super) fn has(&self, model: &ModelName) -> bool {
+        self.open.contains_key(model)
+    }
+
     pub(super) fn remove(&mut self, model: &ModelName) {
         self.open.remove(model);
     }
