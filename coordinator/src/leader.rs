@@ -130,6 +130,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
     if pomona_clocks::jump().is_none() {
         record_usage(replica, sessions, &mut leading.usage, now_s).await?;
     }
+    cap_future_uses(replica).await;
     shed_work(replica, sessions, leading, now_s).await?;
     let seen = replica.known();
     let inventory = inventory(sessions);
@@ -164,6 +165,17 @@ async fn record_usage(
         tracing::debug!(%error, "what keys took is not counted yet");
     }
     Ok(())
+}
+
+/// A use that a clock ahead has dated would keep its model loaded until then, and hide all later uses.
+async fn cap_future_uses(replica: &Replica) {
+    // A brief jump backward must not make models look unused afterwards.
+    let now_s = pomona_clocks::latest_s();
+    if replica.known().placement.has_use_after(now_s + pomona_clocks::TOLERANCE.as_secs()) {
+        // An older coordinator refuses it in every round, which must neither stop planning nor fill the log.
+        let outcome = replica.write(Command::CapUses { now_s }).await;
+        tracing::debug!(?outcome, "setting back uses of models that lie in the future");
+    }
 }
 
 async fn update_models(replica: &Replica, sessions: &Sessions, now_s: u64) {

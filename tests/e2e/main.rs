@@ -51,6 +51,7 @@ mod kv_transfer;
 mod laptop_copies;
 mod launch;
 mod lease;
+mod left_behind;
 mod litellm;
 mod macos;
 mod main_job;

@@ -100,6 +100,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         Batch(command) => batches::apply(state, command),
         StopModel { model, node, now_s } => stops::stop(state, model, *node, *now_s),
         ResumeModel { model, node, now_s } => stops::resume(state, model, *node, *now_s),
+        CapUses { now_s } => placement::cap_uses(state, *now_s),
         UseModels { models, now_s } => placement::use_models(state, models, *now_s),
     }
 }

@@ -285,6 +285,8 @@ pub enum Command {
     GrantFormerCoordinator { node: NodeId, name: String, now_s: u64 },
     /// Gives up the coordinators whose numbers this state does not know, up to `last`. New ones get higher numbers.
     SkipCoordinatorNumbers { last: u64 },
+    /// Sets back the times of models' last use that lie after `now_s`, because a clock was ahead.
+    CapUses { now_s: u64 },
 }
 
 impl From<BatchCommand> for Command {

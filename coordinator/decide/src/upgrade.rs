@@ -86,6 +86,7 @@ impl Command {
             Command::StopModel { .. } | Command::ResumeModel { .. } => 20,
             Command::GrantFormerCoordinator { .. } => 21,
             Command::SkipCoordinatorNumbers { .. } => 22,
+            Command::CapUses { .. } => 23,
             Command::Audited(audited) => audited.command.since(),
         }
     }

@@ -76,7 +76,7 @@ impl Usage {
         now_s: u64,
     ) -> Option<(Vec<ModelName>, u64)> {
         self.observe(sessions, now_s);
-        self.used_s.retain(|name, used_s| state.placement.used_s(name) < *used_s);
+        self.used_s.retain(|name, used_s| state.placement.used_s(name) < *used_s && *used_s <= now_s);
         let due = |(name, _): &(&ModelName, &u64)| is_stale(state, name, now_s);
         let due: Vec<(&ModelName, &u64)> = self.used_s.iter().filter(due).collect();
         // Of several times the earliest: a step later the others are due again.

@@ -64,6 +64,17 @@ pub(super) fn use_models(state: &mut ClusterState, models: &[ModelName], now_s: 
     if changed { Reply::Done } else { Reply::Unchanged }
 }
 
+pub(super) fn cap_uses(state: &mut ClusterState, now_s: u64) -> Reply {
+    if !state.placement.has_use_after(now_s) {
+        return Reply::Unchanged;
+    }
+
+    for used_s in state.placement.used_s.values_mut() {
+        *used_s = now_s.min(*used_s);
+    }
+    Reply::Done
+}
+
 /// Makes a step the target, without its moves for nodes that were revoked meanwhile.
 pub(super) fn advance(state: &mut ClusterState, step: &PlanStep, now_s: u64) -> Reply {
     if step.parent != state.plan.id {

@@ -163,6 +163,10 @@ impl Placement {
         used_s.is_some_and(|used_s| now_s.saturating_sub(*used_s) <= DEMAND_WINDOW_S)
     }
 
+    pub fn has_use_after(&self, time_s: u64) -> bool {
+        self.used_s.values().any(|used_s| *used_s > time_s)
+    }
+
     /// When a model was asked for last; 0 if never.
     pub fn used_s(&self, model: &ModelName) -> u64 {
         self.used_s.get(model).copied().unwrap_or(0)
