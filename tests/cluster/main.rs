@@ -23,6 +23,7 @@ mod node_loss;
 mod nodes_apart;
 mod offload;
 mod paths;
+mod replaced_model;
 mod restore;
 mod rough_links;
 mod served_memory;

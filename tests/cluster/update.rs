@@ -34,6 +34,9 @@ pub(crate) fn run(_: Scale) -> Value {
             figures["commands_beside_a_removed_coordinator"] =
                 crate::mixed_removal::return_both_ways(&folder).into();
         }
+        if folder.ends_with(crate::replaced_model::RELEASE) {
+            crate::replaced_model::returns_after_the_update(&folder);
+        }
         if !lacks_batches(&folder) {
             figures["lines_before_the_kill"] = crate::killed_release::finish_its_job(&folder).into();
         }
