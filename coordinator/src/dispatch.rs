@@ -407,8 +407,8 @@ impl Targets for Dispatcher {
         self.find_faster_node(node, line)
     }
 
-    async fn finds_place(&self, parked_on: NodeId, request: &Request) {
-        self.await_other_place(request, parked_on).await;
+    async fn finds_place(&self, parked_on: NodeId, request: &Request, has_returned: bool) {
+        self.await_other_place(request, parked_on, has_returned).await;
     }
 
     fn answered(&self, turn: &Request, node: NodeId) {

@@ -107,6 +107,7 @@ impl<T: Targets> Forwarder<T> {
         loop {
             let held_until = search.as_ref().and_then(|search| search.held_until);
             let may_leave_parking = self.failover.is_behind_model() && !is_stopped;
+            let has_returned = self.failover.has_returned();
             let may_rebalance = search.is_none() && !is_stopped && self.is_movable_line();
             let next = tokio::select! {
                 // Events come before a search's result.
@@ -125,7 +126,7 @@ impl<T: Targets> Forwarder<T> {
                     not_before = Instant::now() + self.on_found(targets, found, migration);
                     continue;
                 }
-                () = targets.finds_place(self.failover.target(), self.failover.rest()), if may_leave_parking => {
+                () = targets.finds_place(self.failover.target(), self.failover.rest(), has_returned), if may_leave_parking => {
                     self.failover.leave_parking()
                 }
                 // The target is late or silent, sheds work or is drained: look for a better one while it goes on.

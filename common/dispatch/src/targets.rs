@@ -71,7 +71,12 @@ pub trait Targets: Clone + Send + Sync + 'static {
     }
 
     /// Waits until a request that is parked behind another model would get its own sooner elsewhere. Cancel-safe.
-    fn finds_place(&self, _parked_on: Self::Target, _request: &Request) -> impl Future<Output = ()> + Send {
+    fn finds_place(
+        &self,
+        _parked_on: Self::Target,
+        _request: &Request,
+        _has_returned: bool,
+    ) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 

@@ -169,6 +169,11 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.is_behind_model
     }
 
+    /// Whether it has left the current target before, and no other one took it. Leaving again would only use up its moves.
+    pub fn has_returned(&self) -> bool {
+        self.failed.contains(&self.target)
+    }
+
     /// Gives up such a wait. Nothing runs there, so it moves as after a loss, but uses up its migrations first.
     pub fn leave_parking(&mut self) -> Next {
         if !self.may_migrate() {

@@ -54,7 +54,7 @@ pub use score::Score;
 pub(crate) use site::RESERVE_DISK_BYTES;
 use site::{Site, sites};
 pub use spare_copies::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
-pub use switch::{Switch, has_other_place, switch, switchable};
+pub use switch::{Switch, awaits_turn, has_other_place, switch, switchable};
 
 /// Maximum number of loads and unloads in one plan; the next plan follows half a second later. The limit is low, so
 /// that a mistake is noticed before it reaches every node.

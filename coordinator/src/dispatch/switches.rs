@@ -5,7 +5,7 @@ use std::time::Duration;
 use pomona_clocks::wall_s;
 use pomona_common::{Failure, ModelName, NodeId, Request};
 use pomona_decide::dispatch::Search;
-use pomona_decide::planner::{Switch, has_other_place, switch};
+use pomona_decide::planner::{Switch, awaits_turn, has_other_place, switch};
 use pomona_decide::{Command, Reply};
 use pomona_dispatch::GrantedStream;
 use pomona_routing::PrefixHashes;
@@ -66,13 +66,14 @@ impl Dispatcher {
     }
 
     /// Chooses again and again for a parked request, until another node has a place for its model.
-    pub(super) async fn await_other_place(&self, request: &Request, parked_on: NodeId) {
+    pub(super) async fn await_other_place(&self, request: &Request, parked_on: NodeId, has_returned: bool) {
         loop {
             tokio::time::sleep(PLACE_POLL_INTERVAL).await;
             self.make_room(request).await;
 
-            let state = self.replica.known();
-            if has_other_place(&state, &inventory(&self.sessions), request, parked_on, wall_s()) {
+            let (state, nodes, now_s) = (self.replica.known(), inventory(&self.sessions), wall_s());
+            let stays = has_returned && awaits_turn(&state, &nodes, request, parked_on, now_s);
+            if !stays && has_other_place(&state, &nodes, request, parked_on, now_s) {
                 return;
             }
         }

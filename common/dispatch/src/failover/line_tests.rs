@@ -62,7 +62,7 @@ impl Targets for Nodes {
         (self.is_faster && target == SLOW).then_some(FAST)
     }
 
-    async fn finds_place(&self, _: NodeId, _: &Request) {
+    async fn finds_place(&self, _: NodeId, _: &Request, _: bool) {
         tokio::time::sleep(5 * REBALANCE_INTERVAL).await;
     }
 

@@ -259,6 +259,17 @@ fn a_reported_loop_does_not_outlast_its_target() -> Result<(), pomona_common::id
 }
 
 #[test]
+fn a_request_has_returned_only_at_a_target_that_it_has_left() -> Result<(), pomona_common::id::IdError> {
+    let mut stream = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
+    for (target, has_returned) in [(1, false), (1, true), (0, true), (2, false)] {
+        assert_eq!(stream.leave_parking(), Next::Move);
+        stream.failed_over(target, NodeId::from_bits(7));
+        assert_eq!(stream.has_returned(), has_returned, "{target}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_parked_request_moves_a_bounded_number_of_times() -> Result<(), pomona_common::id::IdError> {
     let parked = GenerationEvent::Parked { behind: Some("other".parse()?) };
     let mut relay = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));

@@ -2,14 +2,13 @@
 
 use std::cmp::Reverse;
 
-use pomona_common::{MachineRole, ModelRecord, NodeId, Request};
+use pomona_common::{MachineRole, ModelRecord, NodeId};
 
 use crate::planner::Planning;
-use crate::planner::claims::{Claim, Reason, SHARED_REPLICAS, UNUSED_S};
+use crate::planner::claims::{Claim, Reason, SHARED_REPLICAS, UNUSED_S, Want};
 use crate::planner::obstacle::Obstacle;
 use crate::planner::rejection::Rejected;
 use crate::planner::site::Site;
-use crate::records::placement::ModelPolicy;
 
 /// Maximum number of nodes that may be copying weights at once. No automatic copy starts at this limit.
 pub const MAX_CONCURRENT_COPIES: usize = 4;
@@ -18,25 +17,6 @@ const MAX_RUNNING_PER_MODEL: usize = 2;
 /// Maximum number of unfinished transfers of one model, including failed transfers, so that damaged weights do not
 /// spread to every node.
 const MAX_UNFINISHED_PER_MODEL: usize = 4;
-
-/// A replica that is wanted with a claim.
-pub(super) struct Want<'a> {
-    pub(super) model: &'a ModelRecord,
-    pub(super) policy: ModelPolicy,
-    pub(super) is_in_demand: bool,
-    pub(super) reason: Reason,
-    pub(super) claim: Claim,
-    /// `None` for the planner's own wants.
-    pub(super) waiter: Option<Waiter<'a>>,
-}
-
-/// A request that waits for the replica, on a node that stores the model.
-#[derive(Clone, Copy)]
-pub(super) struct Waiter<'a> {
-    pub(super) request: &'a Request,
-    /// The node on the machine whose HTTP endpoint received the request.
-    pub(super) ingress: Option<NodeId>,
-}
 
 pub(super) struct Grant<'a> {
     pub(super) node: NodeId,
@@ -58,12 +38,6 @@ struct Cost {
 }
 
 impl<'a> Planning<'a> {
-    pub(super) fn want(&self, model: &'a ModelRecord, (reason, claim): (Reason, Claim)) -> Want<'a> {
-        let policy = self.state.placement.policy(&model.name);
-        let is_in_demand = self.state.placement.is_in_demand(&model.name, self.now_s);
-        Want { model, policy, is_in_demand, reason, claim, waiter: None }
-    }
-
     /// The cheapest grant among the eligible nodes that lack the model. Among equal costs the lowest id wins.
     pub(super) fn choose(
         &self,

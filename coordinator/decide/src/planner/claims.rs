@@ -6,12 +6,11 @@
 use std::cmp::Reverse;
 use std::fmt;
 
-use pomona_common::{Class, MachineRole, ModelName, ModelRecord, limits};
+use pomona_common::{Class, MachineRole, ModelName, ModelRecord, NodeId, Request, limits};
 
 use crate::planner::Planning;
-use crate::planner::choice::Want;
 use crate::planner::site::Site;
-use crate::records::placement::{Replicas, USE_STEP_S};
+use crate::records::placement::{ModelPolicy, Replicas, USE_STEP_S};
 
 /// Replicas on shared machines that a model in demand needs, so that it survives a machine's loss.
 pub(super) const SHARED_REPLICAS: usize = 2;
@@ -82,7 +81,32 @@ pub(super) const ORDER: [(Reason, Claim); 9] = [
     STORED,
 ];
 
+/// A replica that is wanted with a claim.
+pub(super) struct Want<'a> {
+    pub(super) model: &'a ModelRecord,
+    pub(super) policy: ModelPolicy,
+    pub(super) is_in_demand: bool,
+    pub(super) reason: Reason,
+    pub(super) claim: Claim,
+    /// `None` for the planner's own wants.
+    pub(super) waiter: Option<Waiter<'a>>,
+}
+
+/// A request that waits for the replica, on a node that stores the model.
+#[derive(Clone, Copy)]
+pub(super) struct Waiter<'a> {
+    pub(super) request: &'a Request,
+    /// The node on the machine whose HTTP endpoint received the request.
+    pub(super) ingress: Option<NodeId>,
+}
+
 impl<'a> Planning<'a> {
+    pub(super) fn want(&self, model: &'a ModelRecord, (reason, claim): (Reason, Claim)) -> Want<'a> {
+        let policy = self.state.placement.policy(&model.name);
+        let is_in_demand = self.state.placement.is_in_demand(&model.name, self.now_s);
+        Want { model, policy, is_in_demand, reason, claim, waiter: None }
+    }
+
     /// The strongest claim of a replica that the node holds.
     pub(super) fn claim(&self, site: &Site<'a>, model: &'a ModelRecord) -> Claim {
         let want = self.want(model, STORED);

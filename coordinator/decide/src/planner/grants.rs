@@ -2,8 +2,8 @@
 
 use pomona_common::ModelRecord;
 
-use crate::planner::choice::{Grant, Want};
-use crate::planner::claims::Reason;
+use crate::planner::choice::Grant;
+use crate::planner::claims::{Reason, Want};
 use crate::planner::site::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::placement::Move;

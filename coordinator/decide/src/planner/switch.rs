@@ -11,10 +11,10 @@ use pomona_common::{Class, ModelName, NodeId, Request};
 
 use crate::fallback::RequestScope;
 use crate::planner::Planning;
-use crate::planner::choice::{Grant, Waiter, Want};
-use crate::planner::claims::{Claim, Reason, STORED};
+use crate::planner::choice::Grant;
+use crate::planner::claims::{Claim, Reason, STORED, Waiter, Want};
 use crate::planner::inventory::Inventory;
-use crate::planner::site::Site;
+use crate::planner::site::{Site, sites};
 use crate::records::placement::{Move, PlanStep, Replicas};
 use crate::state::ClusterState;
 
@@ -86,6 +86,18 @@ pub fn has_other_place(
             .places(&want)
             .any(|site| site.id != parked_on && can_load(site) && !is_blocked(site, request))
     })
+}
+
+/// Whether a request's model is promised to a node that will load it within the evicted models' turn.
+pub fn awaits_turn(
+    state: &ClusterState,
+    inventory: &Inventory,
+    request: &Request,
+    node: NodeId,
+    now_s: u64,
+) -> bool {
+    let sites = sites(state, inventory, now_s);
+    sites.get(&node).is_some_and(|site| site.serves(&request.model) && !is_outranked(site, request.class))
 }
 
 /// Returns the `models` that are not placed, but that a request could get loaded by evicting other models. Assumes the

@@ -1,6 +1,7 @@
 //! Answers that wait for their model, as in `common/dispatch/src/failover.rs`.
 
 use pomona_common::Request;
+use pomona_routing::FailoverStream;
 
 use super::{Answers, Effect, Stage};
 
@@ -17,10 +18,10 @@ impl<P: Copy + Eq> Answers<P> {
     }
 
     /// The answers that wait behind another model, with their targets.
-    pub fn parked(&self) -> impl Iterator<Item = (u64, &Request, P)> {
+    pub fn parked(&self) -> impl Iterator<Item = (u64, &FailoverStream<P>)> {
         self.answers.iter().filter_map(|(number, answer)| {
             let relay = answer.relay.as_ref().filter(|relay| relay.is_behind_model())?;
-            matches!(answer.stage, Stage::Revision(_)).then(|| (*number, relay.rest(), relay.target()))
+            matches!(answer.stage, Stage::Revision(_)).then_some((*number, relay))
         })
     }
 

@@ -1,7 +1,7 @@
 //! Requests whose model needs the memory of another one, as `coordinator/src/dispatch/switches.rs`.
 
 use pomona_common::{ModelName, Request};
-use pomona_decide::planner::{Switch, has_other_place, switch};
+use pomona_decide::planner::{Switch, awaits_turn, has_other_place, switch};
 use pomona_decide::{Command, Inventory};
 
 use super::{Coordinator, Effect};
@@ -38,8 +38,10 @@ impl Coordinator {
 
         let mut effects = Vec::new();
         let mut leaving = Vec::new();
-        for (number, request, node) in self.answers.parked() {
-            if has_other_place(&self.state, &self.inventory(now), request, node, now_s) {
+        for (number, relay) in self.answers.parked() {
+            let (request, node, nodes) = (relay.rest(), relay.target(), self.inventory(now));
+            let stays = relay.has_returned() && awaits_turn(&self.state, &nodes, request, node, now_s);
+            if !stays && has_other_place(&self.state, &nodes, request, node, now_s) {
                 leaving.push(number);
             } else {
                 effects.extend(self.proposals(request, self.switch(request, now, now_s), now_s));

@@ -1,6 +1,6 @@
 //! Which claims evict which, on minis with room for one model.
 
-use pomona_decide::planner::has_other_place;
+use pomona_decide::planner::{awaits_turn, has_other_place};
 
 use super::sharing::{OTHER_JOB, minis};
 use super::*;
@@ -217,6 +217,19 @@ fn a_promise_holds_against_the_same_class_and_where_no_other_mac_is_free() {
     let mut world = promised_beside_a_job(Class::Interactive, 0);
     world.policy(JOB, pinned_to(0));
     assert!(!world.ask(&line(OTHER)));
+}
+
+#[test]
+fn only_a_promise_that_no_more_urgent_class_blocks_is_worth_the_wait() {
+    for (user, i, is_worth_it) in
+        [(Class::Batch, 1, true), (Class::Interactive, 1, false), (Class::Batch, 0, false)]
+    {
+        let world = promised_beside_a_job(user, 0);
+        assert_eq!(
+            awaits_turn(&world.state, &world.inventory, &line(OTHER), node(i), world.now_s),
+            is_worth_it
+        );
+    }
 }
 
 #[test]
