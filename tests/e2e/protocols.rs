@@ -67,9 +67,8 @@ fn events(cluster: &Cluster, path: &str, body: &Value) -> Vec<(String, Value)> {
         (name, data)
     };
     // Keep-alives come only where the machine is slow.
-    let events = text
-        .split_terminator("\n\n")
-        .filter(|event| !event.starts_with(':') && !event.starts_with("event: ping"));
+    let lines: String = text.split_inclusive('\n').filter(|line| !line.starts_with(':')).collect();
+    let events = lines.split_terminator("\n\n").filter(|event| !event.starts_with("event: ping"));
     events.map(event).collect()
 }
 

@@ -23,10 +23,11 @@ export function setCredentials(headers) {
 
 /**
  * @param {string} method @param {string} path Relative to the page.
- * @param {unknown} [body] @param {AbortSignal} [signal]
+ * @param {unknown} [body] @param {AbortSignal} [signal] @param {Record<string, string>} [moreHeaders]
  */
-export async function request(method, path, body, signal) {
-  const response = await fetch(path, { method, headers: credentials(), body: JSON.stringify(body), signal });
+export async function request(method, path, body, signal, moreHeaders) {
+  const headers = { ...credentials(), ...moreHeaders };
+  const response = await fetch(path, { method, headers, body: JSON.stringify(body), signal });
   if (response.ok) return response;
   const { error } = await response.json().catch(() => ({}));
   throw new Refusal(response.status, error?.message ?? error ?? `HTTP ${response.status}`);

@@ -87,6 +87,7 @@ pub use http::routes::{ROUTES, RouteRow};
 pub use http::server::{HttpServer, listen};
 pub use pipeline::fill::fill_body;
 pub use protocols::ollama::timestamp;
+pub use request::client::PROGRESS_HEADER;
 pub use request::fields;
 pub use request::lanes::TOKENIZER_THREADS;
 pub use telemetry::caller_semaphore::{CallerPermit, CallerSemaphore};

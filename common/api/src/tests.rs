@@ -103,10 +103,17 @@ fn body(protocol: Protocol, tokens: usize, stream: bool) -> Value {
 /// Status and text of the response. Each test has a lane to itself or a free thread in it, since a paused clock would
 /// jump over a wait for another test.
 async fn ask(backend: &Arc<Scripted>, protocol: Protocol, class: Class, body: &Value) -> (u16, String) {
-    let class = Some(class);
-    let (caller, headers) = (Caller::default(), HeaderMap::new());
-    let response =
-        complete(backend, Endpoint { protocol, class }, &caller, &headers, body.to_string().into());
+    ask_with(backend, Endpoint { protocol, class: Some(class) }, &HeaderMap::new(), body).await
+}
+
+async fn ask_with(
+    backend: &Arc<Scripted>,
+    endpoint: Endpoint,
+    headers: &HeaderMap,
+    body: &Value,
+) -> (u16, String) {
+    let caller = Caller::default();
+    let response = complete(backend, endpoint, &caller, headers, body.to_string().into());
     let response = Box::pin(response).await;
     let status = response.status().as_u16();
     let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();

@@ -70,7 +70,8 @@ impl Routes {
             let last_id = last_id.and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
             let (caller, parameters, body) = extract::<Q, N>(route, &admin, request).await?;
             let events = handler(caller, parameters, body, last_id).await?;
-            Ok::<_, AdminError>(([(header::CONTENT_TYPE, "text/event-stream")], event_body(events)))
+            let content_type = [(header::CONTENT_TYPE, "text/event-stream; charset=utf-8")];
+            Ok::<_, AdminError>((content_type, event_body(events)))
         };
         self.with(route, on(filter(route.method), serve))
     }

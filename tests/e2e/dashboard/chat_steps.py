@@ -198,7 +198,9 @@ def a_chat_outlasts_reloads_and_faults(page: Page) -> None:
 
 
 def a_long_prefill_shows_its_progress(page: Page) -> None:
-    gauge = ask(page, "A long prompt").locator(".gauge")
+    with page.expect_request(COMPLETIONS) as sent:
+        gauge = ask(page, "A long prompt").locator(".gauge")
+    assert sent.value.headers["x-pomona-progress"] == "true"
     expect(gauge).to_have_text(re.compile(r"Prefill: \d+ % of \d+\stokens, .+ left"))
     press(page, "Stop")
     expect(gauge).to_have_count(0)

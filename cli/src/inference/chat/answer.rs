@@ -10,6 +10,7 @@ use anyhow::{Context, anyhow, bail};
 use parking_lot::Mutex;
 use pomona_admin::status::NodeStatus;
 use pomona_admin::{nearest, unknown_name};
+use pomona_api::PROGRESS_HEADER;
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 use ureq::Body;
@@ -180,7 +181,7 @@ fn follow(
 fn send(config: &Config, endpoint: &Endpoint, request: &ChatRequest) -> anyhow::Result<Response<Body>> {
     let began = Instant::now();
     loop {
-        let error = match endpoint.chat(request, &[]) {
+        let error = match endpoint.chat(request, &[(PROGRESS_HEADER, "true")]) {
             Err(error) if error.downcast_ref().is_some_and(ApiError::is_not_loaded) => error,
             Err(error) if error.downcast_ref().is_some_and(ApiError::is_unknown_model) => {
                 return Err(with_nearest_model(error, endpoint, &request.model));

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use pomona_common::protocol::prefill::PREFILL_COMMENT;
+use pomona_common::protocol::prefill::{PREFILL_COMMENT, PrefillProgress};
 use pomona_common::{Failure, limits};
 use pomona_text::Call;
 use serde_json::{Value, json};
@@ -102,6 +102,11 @@ pub(crate) trait Format: Send + Sync {
 
     /// Server-sent events for what has happened.
     fn event(&mut self, answers: &Answers, event: Event) -> String;
+
+    /// Whether the protocol has an event without content, which it sends for [`Event::KeepAlive`].
+    fn has_empty_event(&self) -> bool {
+        true
+    }
 }
 
 pub(crate) async fn respond(running: Running, format: Box<dyn Format>, dialect: Dialect) -> Response<Body> {
@@ -153,11 +158,24 @@ pub(crate) async fn collect(mut answers: Answers, format: &dyn Format) -> Result
     Ok(format.whole(&answers, &choices))
 }
 
+/// The place of comments in a stream. Up to 3.42, OpenAI's Go SDK fails at a block without data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Comments {
+    /// Ollama streams lines of JSON, which have none.
+    Omitted,
+    /// Only at the start of an empty event's block. Scripts that skip such a block lose no text.
+    WithEmptyEvents,
+    /// Also in blocks of their own, without delay.
+    Immediate,
+}
+
 /// A response that is being streamed.
 struct AnswerStream {
     answers: Answers,
     format: Box<dyn Format>,
-    has_comments: bool,
+    comments: Comments,
+    /// The latest progress, while it waits for an empty event.
+    progress: Option<PrefillProgress>,
     /// When the format's next event is due. Comments do not reach a client that times the events of its SSE parser.
     keep_alive: Instant,
 }
@@ -167,40 +185,75 @@ impl AnswerStream {
     async fn next_text(&mut self) -> Option<String> {
         loop {
             let update = timeout_at(self.keep_alive, self.answers.next()).await;
-            let event = match update.unwrap_or(Some(AnswerUpdate::Event(Event::KeepAlive)))? {
-                AnswerUpdate::Event(event) => event,
-                AnswerUpdate::Prefill(progress) if self.has_comments => {
-                    return Some(format!("{PREFILL_COMMENT}{}\n\n", json!(progress)));
+            let text = match update.unwrap_or(Some(AnswerUpdate::Event(Event::KeepAlive)))? {
+                AnswerUpdate::Prefill(progress) if self.comments == Comments::Immediate => {
+                    return Some(progress_line(progress) + "\n");
                 }
-                AnswerUpdate::Prefill(_) => continue,
+                AnswerUpdate::Prefill(progress) => {
+                    self.progress = Some(progress);
+                    continue;
+                }
+                AnswerUpdate::Event(Event::KeepAlive) => {
+                    self.keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;
+                    self.keep_alive_block()
+                }
+                AnswerUpdate::Event(event) => {
+                    self.progress = None;
+                    self.format.event(&self.answers, event)
+                }
             };
 
-            let is_keep_alive = matches!(event, Event::KeepAlive);
-            let comment = if is_keep_alive && self.has_comments {
-                self.answers.running.keep_alive()
-            } else {
-                String::new()
-            };
-            let text = self.format.event(&self.answers, event);
-            if is_keep_alive || !text.is_empty() {
+            if !text.is_empty() {
                 self.keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;
-            }
-            if !comment.is_empty() || !text.is_empty() {
-                return Some(comment + &text);
+                return Some(text);
             }
         }
     }
+
+    fn keep_alive_block(&mut self) -> String {
+        let event = self.format.event(&self.answers, Event::KeepAlive);
+        let rest = match (self.comments, event.is_empty()) {
+            (Comments::Omitted, _) | (Comments::WithEmptyEvents, true) => return event,
+            (Comments::Immediate, true) => "\n",
+            (_, false) => event.as_str(),
+        };
+
+        let progress = self.progress.take().map(progress_line).unwrap_or_default();
+        format!("{}{progress}{rest}", self.answers.running.keep_alive())
+    }
+}
+
+fn progress_line(progress: PrefillProgress) -> String {
+    format!("{PREFILL_COMMENT}{}\n", json!(progress))
+}
+
+/// Escapes the line breaks that JSON allows in strings. Python's Requests and httpx end a line at each of them.
+fn escape_line_breaks(mut text: String) -> String {
+    for (line_break, escaped) in [('\u{85}', r"\u0085"), ('\u{2028}', r"\u2028"), ('\u{2029}', r"\u2029")] {
+        if text.contains(line_break) {
+            text = text.replace(line_break, escaped);
+        }
+    }
+    text
 }
 
 /// Headers now, events as they come. Dropping the body cancels everything.
 fn streamed(answers: Answers, mut format: Box<dyn Format>, dialect: Dialect) -> Response<Body> {
-    // Ollama streams lines of JSON, which have no comments.
     let is_ndjson = dialect == Dialect::Ollama;
+    let comments = if is_ndjson {
+        Comments::Omitted
+    } else if format.has_empty_event() && !answers.running.request.wants_progress {
+        Comments::WithEmptyEvents
+    } else {
+        Comments::Immediate
+    };
+
     let first = Some(format.begin(&answers.running)).filter(|text| !text.is_empty());
     let keep_alive = Instant::now() + limits::SSE_KEEP_ALIVE;
-    let rest = AnswerStream { answers, format, has_comments: !is_ndjson, keep_alive };
+    let rest = AnswerStream { answers, format, comments, progress: None, keep_alive };
     let rest = stream::unfold(rest, |mut rest| async move { Some((rest.next_text().await?, rest)) });
-    let body = stream::iter(first).chain(rest).map(|text| Ok::<_, Infallible>(Bytes::from(text)));
+    let body = stream::iter(first).chain(rest).map(escape_line_breaks);
+    let body = body.map(|text| Ok::<_, Infallible>(Bytes::from(text)));
 
     let mut response = event_stream(Body::from_stream(body));
     if is_ndjson {
@@ -213,7 +266,8 @@ fn streamed(answers: Answers, mut format: Box<dyn Format>, dialect: Dialect) -> 
 pub(crate) fn event_stream(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    // Without a charset, Python's Requests reads Latin-1.
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream; charset=utf-8"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // Proxies that buffer would undo streaming.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));

@@ -56,13 +56,13 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// The comment that keeps a silent stream open.
+    /// The comment line that keeps a silent stream open.
     pub(crate) fn keep_alive(&self) -> String {
         let reports = if self.class == Class::Batch { (self.reports)() } else { Vec::new() };
         let reported = reports.iter().find(|reported| Some(reported.node) == self.source.node());
         match reported.and_then(Stall::of) {
-            Some(stall) => format!(": keep-alive: {stall}\n\n"),
-            None => ": keep-alive\n\n".to_owned(),
+            Some(stall) => format!(": keep-alive: {stall}\n"),
+            None => ": keep-alive\n".to_owned(),
         }
     }
 

@@ -59,6 +59,7 @@ async fn complete_request<B: Backend>(
     let begun = match parsed {
         Ok((lease, mut request, format)) => {
             request.stream &= !caller.is_line();
+            request.wants_progress = client::wants_progress(headers);
             client::use_fallback_model(&**backend, &mut request, headers);
             client::read_omitted_thinking(&mut request, headers);
             client::drop_forbidden_tier(&mut request, caller);

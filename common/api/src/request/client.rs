@@ -10,6 +10,9 @@ use crate::backend::naming::find_model;
 use crate::request::completion::{CompletionRequest, Feature};
 use crate::request::reasoning::{NO_EFFORT, THINKING};
 
+/// With the value `true`, a stream has a prefill's progress each second, in blocks without data.
+pub const PROGRESS_HEADER: &str = "x-pomona-progress";
+
 /// Also sent by Claude Code's SDK and its editors' extensions.
 const CLAUDE_CODE_AGENT: &str = "claude-cli/";
 
@@ -25,6 +28,10 @@ pub(crate) fn use_fallback_model<B: Backend>(
     {
         fallback.clone_into(&mut request.model);
     }
+}
+
+pub(crate) fn wants_progress(headers: &HeaderMap) -> bool {
+    headers.get(PROGRESS_HEADER).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
 }
 
 /// Claude Code switches reasoning off by leaving `thinking` out, and still sends its effort.

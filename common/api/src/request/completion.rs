@@ -116,6 +116,8 @@ pub(crate) struct CompletionRequest {
     /// Answers to each prompt.
     pub(crate) choices: u32,
     pub(crate) stream: bool,
+    /// Whether the client has asked for each report of a prefill's progress.
+    pub(crate) wants_progress: bool,
     pub(crate) include_usage: bool,
     pub(crate) echo: bool,
     pub(crate) service_tier: Option<String>,
@@ -153,6 +155,7 @@ impl CompletionRequest {
             line_limits: LineLimits::default(),
             choices: 1,
             stream: false,
+            wants_progress: false,
             include_usage: false,
             echo: false,
             service_tier: None,

@@ -11,6 +11,8 @@ const MAX_TURNS = 200;
 const MAX_LENGTH = 30 * 2 ** 20;
 /** A shorter time between arrivals measures buffers, not the model. */
 const MIN_RATE_SPAN_MS = 250;
+/** Asks for the progress of a prefill each second. */
+const PROGRESS_HEADER = { "x-pomona-progress": "true" };
 
 /** @param {Prompt} prompt */
 const lengthOf = ({ text, images }) => images.reduce((sum, { url }) => sum + url.length, text.length);
@@ -54,7 +56,7 @@ export async function answerLast(conversation, model) {
   addEventListener("pagehide", leave);
   try {
     const sentMs = performance.now();
-    await read(await request("POST", "v1/chat/completions", body, signal), answer, sentMs);
+    await read(await request("POST", "v1/chat/completions", body, signal, PROGRESS_HEADER), answer, sentMs);
   } catch (error) {
     if (signal.aborted) answer.state = signal.reason === "interrupted" ? "interrupted" : "stopped";
     // `fetch` reports every failure of the network with this type.

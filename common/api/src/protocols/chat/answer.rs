@@ -97,6 +97,10 @@ impl Format for ChatFormat {
             },
         }
     }
+
+    fn has_empty_event(&self) -> bool {
+        self.is_chat
+    }
 }
 
 impl ChatFormat {

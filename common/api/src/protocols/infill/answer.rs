@@ -102,6 +102,10 @@ impl Format for InfillFormat {
             Event::More { .. } | Event::KeepAlive => String::new(),
         }
     }
+
+    fn has_empty_event(&self) -> bool {
+        false
+    }
 }
 
 fn timings(accounting: &Accounting, reuse: Reuse) -> Value {
