@@ -151,7 +151,13 @@ fn answer_without_work(route: Route, fields: &Map<String, Value>) -> Option<(Str
         Route::Chat | Route::Generate if !is_unload => return None,
         Route::Chat => empty_answer(true, &model, "unload"),
         Route::Generate => empty_answer(false, &model, "unload"),
-        Route::Embed => json!({ "model": model, "embeddings": [] }),
+        Route::Embed => json!({
+            "model": model,
+            "embeddings": [],
+            "total_duration": 0,
+            "load_duration": 0,
+            "prompt_eval_count": 0,
+        }),
         Route::Embeddings => json!({ "embedding": [] }),
     };
     Some((model, answer))

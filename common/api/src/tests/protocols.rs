@@ -101,19 +101,54 @@ async fn response_has_the_required_open_responses_fields() {
     for number in ["completed_at", "temperature", "presence_penalty", "frequency_penalty", "top_logprobs"] {
         assert!(response[number].is_number(), "{number}: {response}");
     }
-    for null in [
-        "/max_tool_calls",
-        "/safety_identifier",
-        "/prompt_cache_key",
-        "/reasoning/summary",
-        "/tools/0/strict",
-    ] {
+    for null in ["/max_tool_calls", "/safety_identifier", "/prompt_cache_key", "/reasoning/summary"] {
         assert_eq!(response.pointer(null), Some(&Value::Null), "{null}");
     }
+    assert_eq!(response["tools"][0]["strict"], false);
     assert_eq!(response["top_p"], 0.7);
     assert_eq!(response["text"]["format"]["type"], "text");
     assert_eq!(response["truncation"], "disabled");
     assert_eq!(response["service_tier"], "default");
+}
+
+#[tokio::test]
+async fn functions_of_a_response_have_parameters_and_a_boolean_strict() {
+    let bare = json!({ "type": "function", "name": "a", "strict": null });
+    let parameters = json!({ "type": "object" });
+    let full = json!({
+        "type": "function", "name": "b", "description": "B", "parameters": parameters, "strict": true,
+    });
+    let namespace = json!({ "type": "namespace", "name": "n", "tools": [bare] });
+    let search = json!({ "type": "web_search" });
+    let fields = json!({ "tools": [bare, namespace, full, search] });
+    let response = Reciter::new("Yes.").ask(Protocol::Responses, &fields).await.remove(0);
+
+    let tools = &response["tools"];
+    for tool in [&tools[0], &tools[1]["tools"][0]] {
+        assert!(tool["strict"] == false && tool["parameters"].is_object(), "{response}");
+    }
+    assert_eq!((&tools[2], &tools[3]), (&full, &search));
+}
+
+#[tokio::test]
+async fn streams_name_their_charset() {
+    for protocol in CHATS {
+        let fields = json!({ "stream": true });
+        let response = Reciter::new("Yes.").send(protocol, &fields).await;
+        assert_eq!(response.headers()["content-type"], "text/event-stream; charset=utf-8");
+    }
+}
+
+#[tokio::test]
+async fn unicode_line_breaks_in_a_stream_are_escaped() {
+    let text = "Grüße\u{85}✅\\\u{2028}入力\u{2029}";
+    let fields = json!({ "stream": true, "metadata": { "note": text } });
+    let body = Reciter::new("Yes.").send(Protocol::Responses, &fields).await.into_body();
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+    let stream = std::str::from_utf8(&bytes).unwrap();
+
+    assert!(!stream.contains(['\u{85}', '\u{2028}', '\u{2029}']) && stream.contains("入力"), "{stream}");
+    assert_eq!(events(stream)[0]["response"]["metadata"]["note"], text);
 }
 
 #[tokio::test]

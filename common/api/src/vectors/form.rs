@@ -86,9 +86,14 @@ impl VectorForm {
         let (end_of_list, mut fields) = match self {
             Self::OpenAi { .. } => ("]", json!({ "model": summary.model, "usage": summary.usage() })),
             Self::Ollama { model, began } => {
-                let took_ns = began.elapsed().as_nanos() as u64;
-                let tokens = summary.prompt_tokens;
-                ("]", json!({ "model": model, "total_duration": took_ns, "prompt_eval_count": tokens }))
+                let fields = json!({
+                    "model": model,
+                    "total_duration": began.elapsed().as_nanos() as u64,
+                    // The Ollama provider of Vercel's AI SDK requires this field.
+                    "load_duration": 0,
+                    "prompt_eval_count": summary.prompt_tokens,
+                });
+                ("]", fields)
             }
             Self::OllamaSingle => ("", json!({})),
         };

@@ -36,12 +36,27 @@ pub(super) fn repeated(mut fields: Map<String, Value>, is_stored: bool) -> Value
             *format = json!({ "type": "text" });
         }
     }
-    let tools = repeated["tools"].as_array_mut().into_iter().flatten();
-    for tool in tools.filter(|tool| tool["type"] == "function") {
-        require(tool, &["description", "parameters", "strict"]);
-    }
+    complete_functions(&mut repeated);
     repeated["store"] = is_stored.into();
     repeated
+}
+
+/// Adds the missing fields of the functions in a response's or a namespace's `tools`. openai-php throws if `parameters`
+/// or `strict` is null.
+fn complete_functions(parent: &mut Value) {
+    for tool in parent.get_mut("tools").and_then(Value::as_array_mut).into_iter().flatten() {
+        if tool["type"] == "namespace" {
+            complete_functions(tool);
+        } else if tool["type"] == "function" {
+            require(tool, &["description"]);
+            if tool["parameters"].is_null() {
+                tool["parameters"] = json!({ "type": "object", "properties": {} });
+            }
+            if !tool["strict"].is_boolean() {
+                tool["strict"] = false.into();
+            }
+        }
+    }
 }
 
 /// Adds the missing ones of an object's fields as null.

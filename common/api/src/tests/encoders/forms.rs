@@ -61,6 +61,18 @@ async fn ollama_cuts_to_num_ctx_and_takes_any_number_of_texts() {
 }
 
 #[tokio::test]
+async fn ollama_has_three_numbers_beside_its_vectors() {
+    let backend = Encoders::new();
+    for input in [json!(["a", "aa"]), json!([])] {
+        let body = json!({ "model": "embedding", "input": input });
+        let (_, _, answer) = backend.post("/api/embed", &body).await;
+        for number in ["total_duration", "load_duration", "prompt_eval_count"] {
+            assert!(answer[number].is_u64(), "{number}: {answer}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn cohere_and_tei_cut_long_documents_by_default() {
     let backend = Encoders::new();
     let documents = json!(["", "a".repeat(600), "aaa"]);
