@@ -12,9 +12,10 @@ mod versions;
 
 use pomona_common::ModelTask;
 use pomona_tests::batches::{
-    CHAT, Client, assert_billed_once, blobs, create_key, input, succeeded, text_of, tokens_of,
+    CHAT, Client, assert_billed_once, blobs, create_key, has_ended, id_of, input, succeeded, text_of,
+    tokens_of,
 };
-use pomona_tests::{MODEL, Machine, SOON, eventually, greedy, installed, python, root};
+use pomona_tests::{MODEL, Machine, SOON, agent, eventually, greedy, installed, python, root};
 use serde_json::{Value, json};
 
 /// Tokens of a line that takes seconds, so that hundreds of them outlast a test.
@@ -80,6 +81,8 @@ fn keys_see_their_own_jobs_and_pay_once_within_their_limits() {
     let elsewhere = Client { port: machine.coordinator, ..owner };
     assert_eq!(elsewhere.complete_output(&id, 30), output);
 
+    only_results_are_declared_as_lines_of_json(owner, &batch);
+
     assert!(!blobs(&machine).is_empty());
     limit_holds_a_job_back(&machine, tokens_of(&output[10..11]));
     // Revoking deletes a key's files.
@@ -87,6 +90,23 @@ fn keys_see_their_own_jobs_and_pay_once_within_their_limits() {
         machine.json(&["key", "revoke", name]);
     }
     eventually("no file is left", SOON, || blobs(&machine).is_empty());
+}
+
+fn only_results_are_declared_as_lines_of_json(client: Client<'_>, openai_batch: &Value) {
+    let content_type = |path: String| {
+        let request = agent().get(format!("http://127.0.0.1:{}{path}", client.port));
+        let response = request.header("authorization", format!("Bearer {}", client.key)).call().unwrap();
+        response.headers()["content-type"].clone()
+    };
+    let file = openai_batch["output_file_id"].as_str().unwrap();
+    assert_eq!(content_type(format!("/v1/files/{file}/content")), "application/octet-stream");
+
+    let params =
+        json!({ "model": MODEL, "max_tokens": 4, "messages": [{ "role": "user", "content": "Hi" }] });
+    let body = json!({ "requests": [{ "custom_id": "a", "params": params }] });
+    let id = id_of(&client.ok("POST", "/v1/messages/batches", &body));
+    client.wait_for(&id, has_ended);
+    assert_eq!(content_type(format!("/v1/messages/batches/{id}/results")), "application/x-jsonl");
 }
 
 fn assert_hidden(stranger: Client<'_>, batch: &Value) {

@@ -128,7 +128,7 @@ impl Call {
     }
 
     /// Streams the content of a file.
-    pub(super) async fn download(&self, record: &FileRecord) -> Result<Response, Error> {
+    pub(super) async fn download(&self, record: &FileRecord, content_type: &str) -> Result<Response, Error> {
         let file = tokio::fs::File::from_std(self.service.blobs.open(&record.blob).await?);
         let chunks = stream::try_unfold(file, |mut file| async move {
             let mut chunk = Vec::with_capacity(DOWNLOAD_CHUNK_BYTES);
@@ -136,7 +136,7 @@ impl Call {
             read.map(|bytes| (bytes > 0).then_some((chunk, file)))
         });
         let response = Response::builder()
-            .header(header::CONTENT_TYPE, "application/octet-stream")
+            .header(header::CONTENT_TYPE, content_type)
             .header(header::CONTENT_LENGTH, HeaderValue::from(record.blob.bytes))
             .header(header::CONTENT_DISPOSITION, objects::disposition(&record.name))
             .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff");

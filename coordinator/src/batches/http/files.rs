@@ -84,7 +84,7 @@ pub(super) async fn retrieve(call: &Call, text: &str) -> Result<Response, Error>
 
 pub(super) async fn content(call: &Call, text: &str) -> Result<Response, Error> {
     let (_, file) = call.find(|state| lookup(call, state, text)).await?;
-    call.download(&file).await
+    call.download(&file, "application/octet-stream").await
 }
 
 /// A running job keeps its input until it ends.

@@ -82,7 +82,8 @@ pub(super) async fn delete(call: &Call, text: &str) -> Result<Response, Error> {
 
 pub(super) async fn results(call: &Call, text: &str) -> Result<Response, Error> {
     let file = call.find(|state| results_file(call, state, text)).await?;
-    call.download(&file).await
+    // Anthropic's SDKs for PHP and Ruby parse the lines only under this type.
+    call.download(&file, "application/x-jsonl").await
 }
 
 fn results_file(call: &Call, state: &ClusterState, text: &str) -> Result<FileRecord, Error> {
