@@ -2,6 +2,7 @@
 
 pub mod clocks;
 pub mod cluster;
+pub mod endings;
 pub mod machines;
 pub mod replicas;
 #[cfg(test)]
@@ -41,6 +42,8 @@ pub struct Facts<'a> {
     pub denial: Option<&'a Denial>,
     /// The limits of job storage that are nearly reached.
     pub filling_storage: &'a [FillingStorage],
+    /// The keys and approvals that are in use and near their end. Only operators get any.
+    pub endings: &'a [endings::Ending],
     pub now_s: u64,
 }
 
@@ -92,6 +95,7 @@ impl Attention {
         items.extend(about(Topic::Ticket, open.map(|ticket| machines::of_ticket(ticket, status))));
         items.extend(about(Topic::Certificate, certificate));
         items.extend(about(Topic::Versions, cluster::mixed_versions(status)));
+        items.extend(about(Topic::Expiry, endings::items(facts.endings, now_s)));
 
         items.sort_by_key(|item| item.severity);
         if items.len() > MAX_ITEMS {

@@ -14,7 +14,7 @@ use crate::{Access, Endpoint, Route};
 pub const LIST: Endpoint<(), Vec<Key>> = Endpoint::get("/admin/v1/keys", Access::Operator);
 /// Creates a key, and returns its secret once.
 pub const CREATE: Endpoint<NewKey, CreatedKey> = Endpoint::post("/admin/v1/keys", Access::Operator);
-/// Changes a key's scope and limits.
+/// Changes a key's scope, limits and end.
 pub const CHANGE: Endpoint<TermsChange, ChangedKey, 1> =
     Endpoint::patch("/admin/v1/keys/{key}", Access::Operator);
 /// Revokes a key.
@@ -70,6 +70,9 @@ pub struct TermsChange {
     /// Accepts a missing model whose name is close to an existing one. Coordinators up to 0.2.0 refuse the field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_missing_models: bool,
+    /// Seconds from now until the key expires, also if it has expired. Coordinators up to 0.9.0 refuse the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ends_in_s: Option<u64>,
 }
 
 /// It has no `Debug`, which keeps the secret out of logs.
@@ -87,6 +90,9 @@ pub struct CreatedKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKey {
     pub changed: bool,
+    /// The key's end, if it has one. Coordinators up to 0.9.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_s: Option<u64>,
     /// Models that the change names and the cluster does not have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_models: Vec<ModelName>,
@@ -105,4 +111,7 @@ pub struct RotatedKey {
     pub name: String,
     #[serde(rename = "key")]
     pub secret: String,
+    /// The key's end, which a rotation keeps. Coordinators up to 0.9.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_s: Option<u64>,
 }

@@ -34,6 +34,7 @@ pub enum Topic {
     Certificate,
     Versions,
     JobStorage,
+    Expiry,
     #[default]
     #[serde(other)]
     Other,

@@ -2,9 +2,10 @@ use std::sync::Arc;
 
 use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
+use pomona_common::policy::key::{KeyHash, KeyRecord};
 use pomona_common::protocol::illness::Symptom;
-use pomona_common::{MachineRole, NodeId};
-use pomona_decide::{Availability, Lease, Presence};
+use pomona_common::{KeyId, MachineRole, NodeId};
+use pomona_decide::{Availability, ClusterState, Lease, Presence};
 use serde_json::json;
 
 use super::Severity::{Bad, Warn};
@@ -56,6 +57,7 @@ fn facts(status: &Status) -> Facts<'_> {
         certificate_expires_s: None,
         denial: None,
         filling_storage: &[],
+        endings: &[],
         now_s: NOW_S,
     }
 }
@@ -308,14 +310,7 @@ fn every_tripped_gate_with_an_alert_needs_attention_once() {
             samples: Vec::new(),
         };
         let severities = |tickets: &[Ticket]| {
-            let facts = Facts {
-                status: &status,
-                tickets,
-                certificate_expires_s: None,
-                denial: None,
-                filling_storage: &[],
-                now_s: NOW_S,
-            };
+            let facts = Facts { tickets, ..facts(&status) };
             let items =
                 Attention::of(facts).items.into_iter().filter(|item| item.problem.contains("the reading"));
             items.map(|item| item.severity).collect::<Vec<_>>()
@@ -335,9 +330,13 @@ fn a_rented_machine_learns_of_its_own_lease_and_of_nothing_else() {
         node.lease = Some(Lease::until(NOW_S + 60, 1));
     }
     let filling_storage = &[FillingStorage { owner: Some("night".into()), usage: "500 of 512 files".into() }];
-    let attention = Attention::of(Facts { filling_storage, ..facts(&status) }).items;
+    let mut state = ClusterState::default();
+    let key = KeyRecord { expires_s: Some(NOW_S), ..KeyRecord::new("ci", KeyHash([1; 32]), 0) };
+    state.keys.keys.insert(KeyId::from_bits(1), key);
+    let endings = &endings::of_keys(&state, NOW_S);
+    let attention = Attention::of(Facts { filling_storage, endings, ..facts(&status) }).items;
     let topics = |items: &[Item]| items.iter().map(|item| item.topic).collect::<Vec<_>>();
-    assert_eq!(topics(&attention), [Topic::JobStorage, Topic::Lease, Topic::Lease]);
+    assert_eq!(topics(&attention), [Topic::JobStorage, Topic::Lease, Topic::Lease, Topic::Expiry]);
     assert!(attention[0].problem.contains("of night is nearly full (500 of 512 files)"));
 
     let own = Status { attention, ..status }.restricted_to(MINI).attention;

@@ -25,10 +25,13 @@ pub(crate) enum KeyCommand {
         #[arg(long, default_value_t = 24.0)]
         grace_hours: f64,
     },
-    /// Change a key's permissions and limits. Others stay unchanged.
+    /// Change a key's permissions, limits or end. Others stay unchanged.
     Change {
         /// Its name or id.
         key: String,
+        /// Days from now until it expires. An expired key works again, and keeps its batch jobs.
+        #[arg(long)]
+        days: Option<f64>,
         #[command(flatten)]
         terms: KeyOptions,
     },

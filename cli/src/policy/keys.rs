@@ -4,9 +4,11 @@ use std::io::IsTerminal;
 use std::str::FromStr;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use pomona_admin::attention::endings::key_argument;
 use pomona_admin::invitation::INVITATION;
-use pomona_admin::keys::{self as api, Key, NewKey, Rotation, TermsChange};
+use pomona_admin::keys::{self as api, Key, NewKey, RotatedKey, Rotation, TermsChange};
 use pomona_admin::unknown_name;
+use pomona_clocks::wall_s;
 use pomona_cluster_config::Config;
 use pomona_common::policy::key::{KeyLimits, KeyTerms};
 use pomona_common::{Class, KeyId, MachineRole, ModelName, limits};
@@ -17,7 +19,7 @@ use crate::cluster::job_losses;
 use crate::cluster::revocation::warn_of_outdated_machines;
 use crate::host::machine::Machine;
 use crate::host::start::start_command;
-use crate::terminal::format::{counted, until};
+use crate::terminal::format::{clock_time, counted, until};
 use crate::terminal::tables;
 
 /// Value that lifts a restriction.
@@ -46,19 +48,23 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
             let grace_s = seconds("--grace-hours", *grace_hours, HOUR_S)?;
             let reply = admin::reply(config, &api::ROTATE, [&named(key)?], &Rotation { grace_s })?;
             agreed::print(&reply, json, |key| {
-                show_secret(&key.name, &key.secret, &grace(grace_s));
+                show_secret(&key.name, &key.secret, &rotation_note(key, grace_s));
                 invite(config, key.id, &key.secret);
             });
             warn_of_outdated_machines(config);
         }
-        KeyCommand::Change { key, terms } => {
-            let change = change(terms)?;
+        KeyCommand::Change { key, days, terms } => {
+            let ends_in_s = days.map(|days| seconds("--days", days, DAY_S)).transpose()?;
+            let change = TermsChange { ends_in_s, ..change(terms)? };
             ensure!(
                 change != TermsChange::default(),
                 "nothing to change: give an option such as `--limit rpm=60`; see `pomona key change --help`"
             );
-            let changed = admin::call(config, &api::CHANGE, [&named(key)?], &change)?;
+            let changed = admin::call(config, &api::CHANGE, [&named(key)?], &change).map_err(explain_old)?;
             tables::say(&format!("Changed the key `{key}`: see `pomona key list`."));
+            if let Some(ends_s) = ends_in_s.and(changed.expires_s) {
+                tables::say(&end(ends_s));
+            }
             warn_of_missing(&changed.missing_models);
             warn_of_outdated_machines(config);
         }
@@ -92,6 +98,15 @@ fn create(config: &Config, new: &NewKey, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A coordinator up to 0.9.0 refuses the field, in the words of its JSON parser.
+fn explain_old(error: anyhow::Error) -> anyhow::Error {
+    if error.to_string().contains("unknown field `ends_in_s`") {
+        anyhow!("the coordinator is too old for `key change --days`: update it first")
+    } else {
+        error
+    }
+}
+
 fn warn_of_missing(models: &[ModelName]) {
     for model in models {
         tables::inform(&format!(
@@ -110,6 +125,29 @@ fn seconds(option: &str, count: f64, unit_s: u64) -> anyhow::Result<u64> {
         bail!("{option} must be from 0 to 36500, not {count}");
     }
     Ok((count * unit_s as f64) as u64)
+}
+
+fn end(ends_s: u64) -> String {
+    if ends_s <= wall_s() {
+        return "The key has expired.".to_owned();
+    }
+    format!("The key expires {}, on {}.", until(ends_s), clock_time(ends_s))
+}
+
+/// Says when both secrets end. The previous one never outlasts the key.
+fn rotation_note(key: &RotatedKey, grace_s: u64) -> String {
+    let Some(ends_s) = key.expires_s else {
+        return grace(grace_s);
+    };
+
+    let left_s = ends_s.saturating_sub(wall_s());
+    let previous = if grace_s.min(limits::KEY_GRACE_MAX.as_secs()) > left_s {
+        "The previous secret keeps working until the key expires.".to_owned()
+    } else {
+        grace(grace_s)
+    };
+    let argument = key_argument(key.id, &key.name);
+    format!("{previous}\n{} `pomona key change {argument} --days DAYS` prolongs it.", end(ends_s))
 }
 
 /// Says how long the previous secret stays valid.
@@ -137,6 +175,7 @@ fn change(options: &KeyOptions) -> anyhow::Result<TermsChange> {
         private: options.private,
         limits: options.limits.iter().map(|text| limit(text)).collect::<anyhow::Result<_>>()?,
         allow_missing_models: options.allow_missing_model,
+        ends_in_s: None,
     })
 }
 
@@ -277,6 +316,21 @@ mod tests {
         ] {
             assert!(grace(grace_s).ends_with(text), "{}", grace(grace_s));
         }
+    }
+
+    #[test]
+    fn a_rotation_names_the_keys_end_if_it_has_one() {
+        let note = |left_s: Option<u64>| {
+            let expires_s = left_s.map(|left_s| wall_s() + left_s);
+            let key =
+                RotatedKey { id: KeyId::from_bits(1), name: "ci".into(), secret: String::new(), expires_s };
+            rotation_note(&key, DAY_S)
+        };
+
+        assert_eq!(note(None), grace(DAY_S));
+        let (soon, late) = (note(Some(11 * HOUR_S + 1800)), note(Some(60 * DAY_S + HOUR_S)));
+        assert!(soon.contains("until the key expires.\nThe key expires in 11 h, on "), "{soon}");
+        assert!(late.contains("for 24 hours.\nThe key expires in 60 days, on "), "{late}");
     }
 
     #[test]

@@ -287,6 +287,8 @@ pub enum Command {
     SkipCoordinatorNumbers { last: u64 },
     /// Sets back the times of models' last use that lie after `now_s`, because a clock was ahead.
     CapUses { now_s: u64 },
+    /// As `ChangeKey`, and gives the key another end, also if it has expired.
+    ProlongKey { id: KeyId, terms: Box<KeyTerms>, expires_s: u64 },
 }
 
 impl From<BatchCommand> for Command {

@@ -86,7 +86,7 @@ impl Command {
             Command::StopModel { .. } | Command::ResumeModel { .. } => 20,
             Command::GrantFormerCoordinator { .. } => 21,
             Command::SkipCoordinatorNumbers { .. } => 22,
-            Command::CapUses { .. } => 23,
+            Command::CapUses { .. } | Command::ProlongKey { .. } => 23,
             Command::Audited(audited) => audited.command.since(),
         }
     }
@@ -200,6 +200,16 @@ mod tests {
             Command::SetSampling(Revision { set: SamplingOverrides::default(), by: "admin".into(), at_s: 1 });
         assert!(too_new(&sampling, &state, [(2, Some(14))]).is_some());
         assert_eq!(too_new(&sampling, &state, [(2, Some(15))]), None);
+    }
+
+    #[test]
+    fn a_key_is_prolonged_only_once_no_coordinator_runs_0_9_0() {
+        let id = pomona_common::KeyId::from_bits(1);
+        let prolong = Command::ProlongKey { id, terms: Box::default(), expires_s: 9 };
+        let state = ClusterState::default();
+
+        assert!(too_new(&prolong, &state, [(2, Some(22))]).is_some());
+        assert_eq!(too_new(&prolong, &state, [(2, Some(23))]), None);
     }
 
     #[test]

@@ -95,6 +95,9 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
             ("key.rotate", key(id), text(&json!({ "grace_until_s": grace_until_s })))
         }
         ChangeKey { id, terms } => ("key.change", key(id), text(terms)),
+        ProlongKey { id, terms, expires_s } => {
+            ("key.change", key(id), text(&json!({ "expires_s": expires_s, "terms": terms })))
+        }
         RevokeKey(id) => ("key.revoke", key(id), none()),
         ApproveCloud { cloud, approval } => ("cloud.approve", cloud.to_string(), text(approval)),
         RevokeCloud(cloud) => ("cloud.revoke", cloud.to_string(), none()),
@@ -189,7 +192,8 @@ mod tests {
         assert!(made.subject.starts_with("ci ") && !made.detail.contains("171"), "{made:?}");
         state.keys.keys.insert(id, record);
         let rotate = Command::RotateKey { id, secret: KeyHash([0xab; 32]), grace_until_s: 9, now_s: 5 };
-        for command in [rotate, Command::RevokeKey(id)] {
+        let prolong = Command::ProlongKey { id, terms: Box::default(), expires_s: 9 };
+        for command in [rotate, prolong, Command::RevokeKey(id)] {
             let record = record_of(&state, &command, "ann");
             assert!(record.subject.starts_with("ci ") && !record.detail.contains("171"), "{record:?}");
         }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use pomona_admin::attention::endings::key_argument;
 use pomona_admin::batches::Removal;
 use pomona_admin::keys::{
     self as api, ChangedKey, CreatedKey, Key, KeyUse, NewKey, RotatedKey, Rotation, TermsChange,
@@ -92,6 +93,13 @@ fn model_names(state: &ClusterState) -> Vec<&str> {
 
 async fn create(admin: AdminCaller, []: [String; 0], new: NewKey) -> Result<CreatedKey, AdminError> {
     let state = current(&admin).await?;
+    let namesake = state.keys.keys.iter().find(|(_, other)| other.name == new.name);
+    if let Some(how) = namesake.and_then(|(id, other)| how_to_prolong(*id, other, wall_s())) {
+        let name = &new.name;
+        return Err(conflict(format!("an expired key is called `{name}`: {how}, or take another name")));
+    }
+
+    let ends_in_s = new.ends_in_s.or(new.terms.ends_in_s);
     let mut terms = KeyTerms::default();
     let missing_models =
         apply_checked(new.terms, &mut terms, &model_names(&state), &state.aliases.in_force())
@@ -100,12 +108,12 @@ async fn create(admin: AdminCaller, []: [String; 0], new: NewKey) -> Result<Crea
     let secret = KeySecret::new(id, random().map_err(unavailable)?);
     let now_s = wall_s();
     let record = KeyRecord {
-        expires_s: new.ends_in_s.map(|life_s| now_s.saturating_add(life_s)),
+        expires_s: ends_in_s.map(|life_s| now_s.saturating_add(life_s)),
         terms,
         ..KeyRecord::new(&new.name, secret.hash(), now_s)
     };
     let command = Command::MakeKey { id, record: Box::new(record.clone()) };
-    if state.keys.keys.values().all(|other| other.name != record.name) {
+    if namesake.is_none() {
         make_room(&admin, &state).await;
     }
     write_secret(&admin, command, &secret).await?;
@@ -114,6 +122,13 @@ async fn create(admin: AdminCaller, []: [String; 0], new: NewKey) -> Result<Crea
         secret: secret.to_string(),
         missing_models,
     })
+}
+
+/// `None` unless the key has expired.
+fn how_to_prolong(id: KeyId, record: &KeyRecord, now_s: u64) -> Option<String> {
+    let has_expired = record.expires_s.is_some_and(|end_s| end_s <= now_s);
+    let key = key_argument(id, &record.name);
+    has_expired.then(|| format!("prolong it with `pomona key change {key} --days 90`"))
 }
 
 /// Revokes expired keys at the limit. If none goes, the refusal of the new key says what to do.
@@ -154,11 +169,11 @@ async fn rotate(
         now_s,
     };
     let record = &state.keys.keys[&id];
-    if record.expires_s.is_some_and(|end_s| end_s <= now_s) {
-        return Err(conflict("this key has expired: create another one with `pomona key create`"));
+    if let Some(how) = how_to_prolong(id, record, now_s) {
+        return Err(conflict(format!("this key has expired: first {how}")));
     }
     write_secret(&admin, command, &secret).await?;
-    Ok(RotatedKey { id, name: record.name.clone(), secret: secret.to_string() })
+    Ok(RotatedKey { id, name: record.name.clone(), secret: secret.to_string(), expires_s: record.expires_s })
 }
 
 async fn change(
@@ -167,11 +182,19 @@ async fn change(
     change: TermsChange,
 ) -> Result<ChangedKey, AdminError> {
     let (state, id) = find(&admin, &key).await?;
-    let mut terms = Box::new(state.keys.keys[&id].terms.clone());
+    let record = &state.keys.keys[&id];
+    let ends_s = change.ends_in_s.map(|life_s| wall_s().saturating_add(life_s));
+    let mut terms = Box::new(record.terms.clone());
     let missing_models = apply_checked(change, &mut terms, &model_names(&state), &state.aliases.in_force())
         .map_err(bad_request)?;
-    let Changed { changed } = write(&admin, Command::ChangeKey { id, terms }).await?;
-    Ok(ChangedKey { changed, missing_models })
+
+    // Other changes keep working beside an older coordinator.
+    let command = match ends_s {
+        Some(expires_s) => Command::ProlongKey { id, terms, expires_s },
+        None => Command::ChangeKey { id, terms },
+    };
+    let Changed { changed } = write(&admin, command).await?;
+    Ok(ChangedKey { changed, expires_s: ends_s.or(record.expires_s), missing_models })
 }
 
 async fn revoke(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Removal, AdminError> {

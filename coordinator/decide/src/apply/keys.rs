@@ -63,18 +63,22 @@ pub(super) fn rotate(
     Reply::Done
 }
 
-pub(super) fn change(state: &mut ClusterState, id: KeyId, terms: &KeyTerms) -> Reply {
+/// Without `ends_s`, the key keeps its end.
+pub(super) fn change(state: &mut ClusterState, id: KeyId, terms: &KeyTerms, ends_s: Option<u64>) -> Reply {
     if let Some(why) = terms.problem() {
         return Reply::Refused(why);
     }
-    match state.keys.keys.get_mut(&id) {
-        None => unknown(id),
-        Some(record) if record.terms == *terms => Reply::Unchanged,
-        Some(record) => {
-            record.terms = terms.clone();
-            Reply::Done
-        }
+    let Some(record) = state.keys.keys.get_mut(&id) else {
+        return unknown(id);
+    };
+
+    let expires_s = ends_s.or(record.expires_s);
+    if record.terms == *terms && record.expires_s == expires_s {
+        return Reply::Unchanged;
     }
+    record.terms = terms.clone();
+    record.expires_s = expires_s;
+    Reply::Done
 }
 
 pub(super) fn revoke(state: &mut ClusterState, id: KeyId) -> Reply {
@@ -175,6 +179,26 @@ mod tests {
         let longest_s = 5 + limits::KEY_GRACE_MAX.as_secs();
         let before = state.keys.keys[&KEY].before.map(|(_, until_s)| until_s);
         assert_eq!(before, Some(longest_s));
+    }
+
+    #[test]
+    fn a_key_is_prolonged_unless_it_is_revoked() {
+        let (mut state, terms) = (cluster(), KeyTerms::default());
+        assert_eq!(change(&mut state, KEY, &terms, Some(10)), Reply::Done);
+        assert_eq!(change(&mut state, KEY, &terms, Some(900)), Reply::Done);
+        assert_eq!(change(&mut state, KEY, &terms, Some(900)), Reply::Unchanged);
+        assert_eq!(state.keys.keys[&KEY], KeyRecord { expires_s: Some(900), ..record("ci") });
+
+        let private = KeyTerms { private: true, ..KeyTerms::default() };
+        assert_eq!(change(&mut state, KEY, &private, None), Reply::Done);
+        let mut invalid = KeyTerms::default();
+        invalid.limits.concurrency = Some(0);
+        assert!(matches!(change(&mut state, KEY, &invalid, Some(2000)), Reply::Refused(_)));
+        assert_eq!(state.keys.keys[&KEY].expires_s, Some(900));
+
+        assert_eq!(revoke(&mut state, KEY), Reply::Done);
+        assert!(matches!(change(&mut state, KEY, &terms, Some(2000)), Reply::Refused(_)));
+        assert!(state.keys.keys.is_empty());
     }
 
     #[test]
