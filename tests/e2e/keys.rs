@@ -1,5 +1,8 @@
 //! API keys at the coordinator's endpoint: real processes, the admin socket, and `pomona key`.
 
+use std::net::TcpListener;
+
+use pomona_tests::batches::{Client, create_key, input};
 use pomona_tests::lan::Lan;
 use pomona_tests::{Cluster, MODEL, Machine, SOON, agent, eventually, greedy};
 use serde_json::{Value, json};
@@ -459,4 +462,82 @@ fn ordinary_key_cannot_read_metrics() {
         known(&cluster, &keys[1], true);
         assert_eq!(keys.map(|key| get(cluster.coordinator, &key, "/metrics").status), statuses);
     }
+}
+
+/// The problems and remedies of keys and approvals, as the status of a machine has them.
+fn expiries(at: &Machine) -> Vec<(String, String)> {
+    let status = at.json(&["status"]);
+    let items = status["attention"].as_array().into_iter().flatten();
+    let text = |item: &Value, field: &str| item[field].as_str().unwrap().to_owned();
+    let of_expiry = items.filter(|item| item["topic"] == "expiry");
+    of_expiry.map(|item| (text(item, "problem"), text(item, "remedy"))).collect()
+}
+
+fn refusal(at: &Machine, arguments: &[&str]) -> String {
+    let (ok, out, errors) = at.pomona(arguments);
+    assert!(!ok, "{arguments:?}: {out}");
+    errors
+}
+
+#[test]
+fn keys_and_approvals_in_use_are_named_until_they_are_prolonged() {
+    const DAY_S: u64 = 86_400;
+    let cloud = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut office = Machine::with_clocks();
+    // `doctor` then looks for no other servers.
+    office.set("POMONA_ENGINE", "echo");
+    office.configure(&format!(
+        "[cloud.away]\nurl = \"http://{}/v1\"\nmodels.{MODEL} = {{ name = \"{MODEL}\", input = 1, output = 1 }}\n",
+        cloud.local_addr().unwrap()
+    ));
+    office.pull_model();
+    office.start_up("echo");
+    let port = office.coordinator;
+    let [nightly, weekly, _, brief] = [("nightly", "10"), ("weekly", "10"), ("unused", "10"), ("brief", "7")]
+        .map(|(name, days)| create_key(&office, name, &["--days", days]));
+    for key in [&nightly, &weekly, &brief] {
+        eventually("the key is served", SOON, || ask(port, key, &say(2)).status == 200);
+    }
+    let client = Client { port, key: &nightly };
+    let job = client.submit(&input([say(2)]));
+    let results = client.complete_output(&job, 1);
+    office.json(&["cloud", "approve", "away", "--days", "9", "--money", "5", "--tokens", "3k"]);
+    office.json(&["fallback", "set", "background=local,cloud:away"]);
+    assert!(expiries(&office).is_empty());
+
+    let mut laptop = Machine::with_clocks();
+    laptop.join(&office, &["token", "create", "--role", "laptop", "--name", "laptop"]);
+    [&office, &laptop].into_iter().for_each(|machine| machine.sleep(4 * DAY_S + 3600));
+    // Only the ledger still knows of the request with the key `weekly`. Any summary gathers the records at once.
+    office.admin("GET", "/admin/v1/usage/2026-01", &Value::Null).unwrap();
+    eventually("all three are named", SOON, || expiries(&office).len() == 3);
+    for command in ["status", "doctor"] {
+        let (_, out, _) = office.pomona(&[command]);
+        let named = ["key nightly", "key weekly", "cloud:away", "key unused", "key brief"];
+        assert_eq!(named.map(|name| out.contains(name)), [true, true, true, false, false], "{out}");
+    }
+    assert!(office.pomona(&["key", "rotate", "weekly"]).1.contains("The key expires in 5 days"));
+
+    laptop.start_node("echo");
+    eventually("the laptop sees the cluster", SOON, || laptop.pomona(&["--json", "status"]).0);
+    assert!(expiries(&laptop).is_empty(), "only operators see keys");
+    laptop.stop();
+
+    office.sleep(11 * DAY_S);
+    assert_eq!(client.call("GET", "/v1/batches", &Value::Null).0, 401);
+    for command in ["rotate", "create"] {
+        let advice = refusal(&office, &["key", command, "nightly"]);
+        assert!(advice.contains("`pomona key change nightly --days 90`"), "{advice}");
+    }
+    for (problem, remedy) in expiries(&office) {
+        assert!(problem.contains("expired"), "{problem}");
+        let words: Vec<_> = remedy.split('`').nth(1).unwrap().split(' ').skip(1).collect();
+        office.json(&words);
+    }
+    assert!(expiries(&office).is_empty());
+    assert_eq!(client.complete_output(&job, 1), results);
+
+    office.json(&["key", "revoke", "nightly", "--yes"]);
+    assert!(refusal(&office, &["key", "change", "nightly", "--days", "90"]).contains("pomona key list"));
+    assert_eq!(client.call("GET", "/v1/batches", &Value::Null).0, 401);
 }

@@ -3,6 +3,7 @@
 mod attention;
 mod busiest_caller;
 mod clocks;
+mod endings;
 
 use std::collections::BTreeMap;
 
@@ -23,18 +24,23 @@ use crate::nodes::inventory::inventory;
 use crate::nodes::rented::is_of_team;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::status::{nodes, unavailable};
+use endings::KeyUses;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().add(&api::STATUS, status).add(&ATTENTION, list_attention)
+    let uses = KeyUses::default();
+    let for_status = uses.clone();
+    Routes::new()
+        .add(&api::STATUS, move |admin, [], ()| status(admin, for_status.clone()))
+        .add(&ATTENTION, move |admin, [], ()| list_attention(admin, uses.clone()))
 }
 
-async fn list_attention(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Attention, AdminError> {
-    Ok(attention::find(&admin, &whole(&admin).await).await)
+async fn list_attention(admin: AdminCaller, uses: KeyUses) -> Result<Attention, AdminError> {
+    Ok(attention::find(&admin, &whole(&admin).await, &uses).await)
 }
 
-async fn status(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Status, AdminError> {
+async fn status(admin: AdminCaller, uses: KeyUses) -> Result<Status, AdminError> {
     let mut status = whole(&admin).await;
-    status.attention = attention::find(&admin, &status).await.items;
+    status.attention = attention::find(&admin, &status, &uses).await.items;
 
     Ok(match admin.rented_node() {
         Some(node) => status.restricted_to(node),

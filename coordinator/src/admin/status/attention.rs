@@ -10,9 +10,10 @@ use pomona_cluster_config::{HttpEndpoint, TlsConfig, TlsSource};
 use pomona_decide::ClusterState;
 use pomona_link::https::Certificates;
 
+use super::endings::{self, KeyUses};
 use crate::admin::AdminCaller;
 
-pub(super) async fn find(admin: &AdminCaller, status: &Status) -> Attention {
+pub(super) async fn find(admin: &AdminCaller, status: &Status, uses: &KeyUses) -> Attention {
     let (_, has_tls) = admin.listening.http();
     let tls = has_tls.then(|| admin.team_listener.tls.clone());
     let folder = admin.state_folder.clone();
@@ -20,14 +21,16 @@ pub(super) async fn find(admin: &AdminCaller, status: &Status) -> Attention {
     let (certificate_expires_s, network) = tokio::task::spawn_blocking(files).await.unwrap_or_default();
     let denial = network.and_then(|check| check.denial());
 
-    let state = admin.backend.replica.known();
+    let (state, now_s) = (admin.backend.replica.known(), wall_s());
+    let endings = endings::find(admin, &state, uses, now_s).await;
     Attention::of(Facts {
         status,
         tickets: &Vec::from(state.gates.tickets.clone()),
         certificate_expires_s,
         denial: denial.as_ref(),
         filling_storage: &filling_storage(admin, &state),
-        now_s: wall_s(),
+        endings: &endings,
+        now_s,
     })
 }
 
