@@ -32,7 +32,7 @@ pub struct CloudConfig {
     pub tokens_per_minute: Option<u64>,
     /// Time limit for its first text.
     pub first_text: Duration,
-    /// A file with the certificates of authorities beside those that browsers trust.
+    /// A file with the certificates of authorities beside Mozilla's and the system's.
     pub authorities: Option<PathBuf>,
     /// Its name for `max_tokens`.
     pub max_tokens_field: String,

@@ -183,7 +183,7 @@ pub(crate) const NAMED_SETTINGS: &[(&str, Option<&str>, &str)] = &[
     ("cloud.NAME.requests_per_minute", None, "limit of requests, by each coordinator's own count"),
     ("cloud.NAME.tokens_per_minute", None, "the same for tokens of prompts and answers"),
     ("cloud.NAME.first_text_s", Some("60"), "longest wait for its first text"),
-    ("cloud.NAME.authorities", None, "file of CA certificates, beside those that browsers trust"),
+    ("cloud.NAME.authorities", None, "file of CA certificates, beside Mozilla's and the system's"),
     ("cloud.NAME.max_tokens_field", Some("max_tokens"), "`max_completion_tokens` if the cloud wants that name"),
     ("cloud.NAME.models.MODEL.name", None, "the model's name at the cloud"),
     ("cloud.NAME.models.MODEL.input", None, "price of a million tokens of prompts"),

@@ -42,7 +42,7 @@ pub struct Settings {
     pub timeouts: Timeouts,
     /// Whether it is left alone for a while when it fails.
     pub left_alone: bool,
-    /// Certificates (PEM) of authorities beside those that browsers trust.
+    /// Certificates (PEM) of authorities beside [the usual ones](crate::trusted_roots).
     pub authorities: Option<Vec<u8>>,
     pub proxy: Proxy,
     /// Its name for the longest answer: `max_tokens`, or `max_completion_tokens`.

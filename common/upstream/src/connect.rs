@@ -23,6 +23,7 @@ use tower_service::Service;
 
 use crate::error::{Phase, UpstreamError};
 use crate::proxy::Proxy;
+use crate::roots::trusted_roots;
 use crate::timeouts::CONNECT_TIMEOUT;
 
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -122,12 +123,13 @@ fn root_cause(mut error: &(dyn Error + 'static)) -> String {
     error.to_string()
 }
 
-/// What TLS needs: the authorities that browsers trust (Mozilla's list), and those of a file.
+/// Trusts the usual authorities, and those of a file.
 ///
 /// # Errors
 /// The file holds no certificate.
 fn tls_connector(more_authorities: Option<&[u8]>) -> Result<TlsConnector, String> {
-    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(trusted_roots());
     if let Some(pem) = more_authorities {
         let mut added = 0;
         for certificate in CertificateDer::pem_slice_iter(pem) {

@@ -12,6 +12,7 @@ mod events;
 mod pool;
 mod proxy;
 mod rate;
+mod roots;
 mod timeouts;
 
 pub use breaker::Breaker;
@@ -21,4 +22,5 @@ pub use error::{Phase, UpstreamError};
 pub use events::{Events, Piece};
 pub use proxy::{Proxy, bypasses_proxy};
 pub use rate::Rate;
+pub use roots::trusted_roots;
 pub use timeouts::Timeouts;

@@ -2,30 +2,31 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::sync::Once;
 use std::time::Duration;
 
+use pomona_upstream::trusted_roots;
 use ureq::Body;
 use ureq::http::{Response, Uri};
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
-use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::proxies::{NamedProxy, Proxies};
 
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));
 const MAX_REDIRECTS: usize = 10;
 pub(super) const CHECK_NETWORK: &str = "check the network and HF_ENDPOINT or PIP_INDEX_URL";
+/// ureq's words for a proxy that refuses a login. Repeating a wrong password can lock the user's account.
+pub(super) const LOGIN_REFUSED: &str = "proxy server responded 407";
 
 /// A request that got no response.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Failure {
     pub(super) problem: String,
     pub(super) advice: &'static str,
     pub(super) kind: FailureKind,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum FailureKind {
     Timeout,
     /// Only another setting helps.
@@ -47,9 +48,12 @@ impl Failure {
         // rustls's error arrives wrapped in several ways.
         let (advice, kind) = match error {
             _ if problem.contains("UnknownIssuer") => (
-                "set SSL_CERT_FILE to the CA certificate of that server or of your network's proxy",
+                "install the CA certificate of that server or of your network's proxy, or name it in SSL_CERT_FILE",
                 FailureKind::Lasting,
             ),
+            _ if problem.contains(LOGIN_REFUSED) => {
+                ("correct the user and password in that proxy's URL", FailureKind::Lasting)
+            }
             ureq::Error::Timeout(_) => (advice, FailureKind::Timeout),
             _ => (advice, FailureKind::Other),
         };
@@ -64,6 +68,8 @@ pub(super) struct Agent {
     pools: RefCell<BTreeMap<Option<&'static str>, ureq::Agent>>,
     /// Servers that answered only by their last route, which spares each later request a timeout.
     detoured: RefCell<BTreeSet<String>>,
+    /// Proxies that have refused their login, by their variables. They are not asked again.
+    refusals: RefCell<BTreeMap<&'static str, Failure>>,
 }
 
 impl Agent {
@@ -73,12 +79,14 @@ impl Agent {
         if let Some(name) = proxies.invalid.first() {
             WARNING.call_once(|| tracing::warn!("{name} is not the URL of a proxy, and is ignored"));
         }
-        let roots = trusted_roots(variable("SSL_CERT_FILE").as_deref());
+        let roots: RootCerts =
+            trusted_roots().iter().map(|root| Certificate::from_der(root).to_owned()).into();
         Self {
             proxies,
             tls: TlsConfig::builder().root_certs(roots).build(),
             pools: RefCell::default(),
             detoured: RefCell::default(),
+            refusals: RefCell::default(),
         }
     }
 
@@ -114,6 +122,11 @@ impl Agent {
         headers: &[(&str, &str)],
     ) -> Result<Response<Body>, Failure> {
         let send = |route: Option<&NamedProxy>| {
+            if let Some(refusal) = route.and_then(|named| self.refusals.borrow().get(named.variable).cloned())
+            {
+                return Err(refusal);
+            }
+
             let mut request = self.pool(route)?.get(uri);
             if let Some(token) = token {
                 request = request.header("authorization", format!("Bearer {token}"));
@@ -121,7 +134,7 @@ impl Agent {
             for (name, value) in headers {
                 request = request.header(*name, *value);
             }
-            request.call().map_err(|error| Failure::of(&error, route))
+            request.call().map_err(|error| self.note_failure(&error, route))
         };
         let (first, fallback) = self.proxies.routes(uri);
         let Some(fallback) = fallback else {
@@ -139,6 +152,14 @@ impl Agent {
             self.detoured.borrow_mut().insert(server);
             Ok(response)
         })
+    }
+
+    fn note_failure(&self, error: &ureq::Error, route: Option<&NamedProxy>) -> Failure {
+        let failure = Failure::of(error, route);
+        if let Some(named) = route.filter(|_| failure.problem.contains(LOGIN_REFUSED)) {
+            self.refusals.borrow_mut().insert(named.variable, failure.clone());
+        }
+        failure
     }
 
     fn pool(&self, route: Option<&NamedProxy>) -> Result<ureq::Agent, Failure> {
@@ -182,25 +203,6 @@ fn redirected(from: &Uri, location: &str) -> Option<Uri> {
         let joined = url::Url::parse(&from.to_string()).ok()?.join(location).ok()?;
         joined.as_str().parse().ok()
     })
-}
-
-/// Mozilla's authorities, and those in the file that networks with a TLS proxy set.
-fn trusted_roots(file: Option<&str>) -> RootCerts {
-    let Some(path) = file else {
-        return RootCerts::WebPki;
-    };
-    let pem = fs::read(path).unwrap_or_default();
-    let mut roots = Vec::new();
-    for item in parse_pem(&pem).map_while(Result::ok) {
-        if let PemItem::Certificate(certificate) = item {
-            roots.push(certificate);
-        }
-    }
-    if roots.is_empty() {
-        tracing::warn!(?path, "SSL_CERT_FILE has no readable certificate, and is ignored");
-    }
-    roots.extend(TLS_SERVER_ROOT_CERTS.iter().map(|root| Certificate::from_der(root)));
-    roots.into()
 }
 
 #[cfg(test)]

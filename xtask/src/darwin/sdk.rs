@@ -6,10 +6,11 @@ use std::path::Path;
 use crate::commands::write_if_changed;
 
 /// The symbols that the programs import from each framework, one a line.
-const FRAMEWORKS: [(&str, &str); 3] = [
+const FRAMEWORKS: [(&str, &str); 4] = [
     ("Accelerate", include_str!("../../darwin/Accelerate.txt")),
     ("CoreFoundation", include_str!("../../darwin/CoreFoundation.txt")),
     ("IOKit", include_str!("../../darwin/IOKit.txt")),
+    ("Security", include_str!("../../darwin/Security.txt")),
 ];
 
 /// The same for libraries: name for the linker, name at run time, symbols.

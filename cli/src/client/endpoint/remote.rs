@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 use pomona_admin::tools::API_KEY_VARIABLE;
 use pomona_cluster_config::Config;
 use pomona_common::limits;
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 
 use super::{Endpoint, agent};
 use crate::arguments::Remote;
@@ -19,7 +19,7 @@ impl Endpoint {
         let Some(origin) = remote.url() else {
             return Ok(None);
         };
-        let roots = remote.cacert.as_deref().map_or(Ok(RootCerts::WebPki), roots)?;
+        let roots = remote.cacert.as_deref().map_or_else(|| Ok(usual_roots()), roots)?;
         Ok(Some(Self {
             agent: agent(TlsConfig::builder().root_certs(roots).build()),
             base: format!("{origin}/v1"),
@@ -39,7 +39,8 @@ impl Endpoint {
         let (origin, cause) = (self.origin(), error.to_string());
         // The TLS library's errors arrive as I/O errors, and only their text tells them apart.
         let remedy = if cause.contains("UnknownIssuer") || cause.contains("BadSignature") {
-            "give the cluster's root certificate with `--cacert FILE`; its operator prints it with `pomona tls root`"
+            "give the certificate of its authority with `--cacert FILE`: your company's, or the cluster's root, which \
+             its operator prints with `pomona tls root`"
         } else if cause.contains("InvalidContentType") {
             return anyhow!(
                 "{origin} answers without TLS: use http:// in the URL, or ask its operator to turn TLS on"
@@ -53,6 +54,11 @@ impl Endpoint {
     }
 }
 
+fn usual_roots() -> RootCerts {
+    pomona_upstream::trusted_roots().iter().map(|root| Certificate::from_der(root).to_owned()).into()
+}
+
+/// Only the file's authorities.
 fn roots(file: &Path) -> anyhow::Result<RootCerts> {
     let mut pem = Vec::new();
     let read =

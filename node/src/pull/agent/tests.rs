@@ -124,14 +124,21 @@ fn an_unknown_issuer_names_the_variable_and_is_not_retried() {
 }
 
 #[test]
-fn private_ca_is_trusted_alongside_public_roots() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, "-----BEGIN CERTIFICATE-----\ncHJpdmF0ZSBwcm94eSBD\n-----END CERTIFICATE-----\n")
-        .unwrap();
-    let RootCerts::Specific(roots) = trusted_roots(file.path().to_str()) else {
-        panic!("the file was ignored");
-    };
-    for name in ["private proxy", "Amazon Root CA 1", "ISRG Root X1"] {
-        assert!(roots.iter().any(|root| String::from_utf8_lossy(root.der()).contains(name)), "{name}");
+fn a_proxy_gets_a_wrong_password_once_and_is_asked_again_after_other_refusals() {
+    let broken = StandIn::start("no status");
+
+    // Plain HTTP takes HTTPS_PROXY only as its second route, and its first may still recover.
+    for (variable, answer, requests, kind) in [
+        ("http_proxy", "407 Who", 1, FailureKind::Lasting),
+        ("HTTPS_PROXY", "407 Who", 1, FailureKind::Other),
+        ("http_proxy", "503 Busy", 2, FailureKind::Other),
+    ] {
+        let proxy = StandIn::start(answer);
+        let agent = agent(&[(variable, &proxy.url.replace("//", "//me:wrong@"))]);
+        for _ in 0..2 {
+            let failure = agent.get(&broken.url, None, &[]).unwrap_err();
+            assert!(failure.kind == kind && failure.problem.contains(&answer[..3]), "{failure:?}");
+        }
+        assert_eq!(proxy.heads().len(), requests, "{variable} {answer}");
     }
 }
