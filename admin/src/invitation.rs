@@ -54,12 +54,14 @@ pub fn block(origins: &[&str], root: Option<&str>, target: Option<&Target>) -> S
 }
 
 fn script(origins: &[&str], has_root: bool, target: Option<&Target>) -> Vec<String> {
-    let mut lines = vec![
-        "#!/bin/sh".to_owned(),
+    let mut lines = vec!["#!/bin/sh".to_owned()];
+    // Before `set -a`, with which bash would export the function.
+    lines.extend(has_root.then(roots_function).into_iter().flatten());
+    lines.extend([
         "set -a".to_owned(),
         format!("{API_KEY_VARIABLE}={PLACEHOLDER}"),
         format!("{URL_VARIABLE}={}", shell_word(origins[0])),
-    ];
+    ]);
     lines.extend(has_root.then(|| format!("{ROOT_VARIABLE}={FOLDER}/root.crt")));
     let hosts: Vec<String> = origins.iter().map(|origin| shell_word(host_of(origin))).collect();
     lines.push(format!("no_proxy={},${{no_proxy:-$NO_PROXY}}; NO_PROXY=$no_proxy", hosts.join(",")));
@@ -82,10 +84,28 @@ fn script(origins: &[&str], has_root: bool, target: Option<&Target>) -> Vec<Stri
         format!("  OPENAI_API_KEY=${API_KEY_VARIABLE} ANTHROPIC_API_KEY=${API_KEY_VARIABLE}"),
         format!("  ANTHROPIC_BASE_URL=${URL_VARIABLE}; unset ANTHROPIC_AUTH_TOKEN"),
     ]);
-    let trust = ROOT_VARIABLES.map(|name| format!("{name}=${ROOT_VARIABLE}"));
-    lines.extend(has_root.then(|| format!("  {}", trust.join(" "))));
+    let trust = ROOT_VARIABLES.map(|name| format!("  {}", with_root(name)));
+    lines.extend(trust.into_iter().filter(|_| has_root));
     lines.extend(["  exec \"$@\" ;;", "esac"].map(str::to_owned));
     lines
+}
+
+/// Defines `roots FILE`, which prints the path of a file with the root and the user's own authorities, or of the root
+/// alone. Commands may start at the same time, so each set has its own file, which appears in one step.
+fn roots_function() -> [String; 5] {
+    [
+        "roots() (".to_owned(),
+        format!("  umask 077; root=${ROOT_VARIABLE}"),
+        r#"  [ -f "$1" ] && [ -r "$1" ] && both=${root%.crt}-$(cksum <"$1" | tr ' ' -).crt &&"#.to_owned(),
+        r#"  cat -- "$root" "$1" >"$both.$$" && mv -f "$both.$$" "$both" && root=$both; printf %s "$root""#
+            .to_owned(),
+        ")".to_owned(),
+    ]
+}
+
+/// The assignment that adds the root to the authorities that a variable names.
+fn with_root(variable: &str) -> String {
+    format!("{variable}=$(roots \"${variable}\")")
 }
 
 /// Takes the first endpoint that answers, or else keeps the first. The probe has no key, so a coordinator that serves
@@ -115,7 +135,7 @@ fn agent_case(tool: Tool, target: &Target, has_root: bool) -> Vec<String> {
     if invocation.key_variable != API_KEY_VARIABLE {
         settings.push(format!("{}=${API_KEY_VARIABLE}", invocation.key_variable));
     }
-    settings.extend(has_root.then(|| format!("{}=${ROOT_VARIABLE}", tool.root_variable())));
+    settings.extend(has_root.then(|| with_root(tool.root_variable())));
     lines.extend((!settings.is_empty()).then(|| format!("  {}", settings.join(" "))));
 
     let advice = tool.resume_advice(&format!("{FOLDER}/run {program}"));

@@ -67,6 +67,37 @@ fn list_run_and_batch_use_the_invitation(home: &Path) {
     }
 }
 
+/// The cluster's root is in `pomona.crt`, and stands for an authority that a company has installed.
+fn installed_authorities_count_unless_cacert_names_one(home: &Path, origin: &str, key: &str) {
+    let other = include_str!("../../common/upstream/tests/tls/ca.pem");
+    fs::write(home.join("other.crt"), other).unwrap();
+    fs::create_dir(home.join("store")).unwrap();
+    fs::copy(home.join("pomona.crt"), home.join("store/office.pem")).unwrap();
+    let run = |variables: &str, command: &str| {
+        shell(home, &format!("POMONA_API_KEY={key} {variables} pomona {command} --url {origin}"))
+    };
+
+    for (variables, command, is_trusted) in [
+        ("SSL_CERT_FILE=pomona.crt", "list", true),
+        ("SSL_CERT_DIR=store SSL_CERT_FILE=missing.crt", "list", true),
+        ("SSL_CERT_FILE=other.crt", "list", false),
+        ("SSL_CERT_FILE=pomona.crt", "list --cacert other.crt", false),
+    ] {
+        let (has_succeeded, printed) = run(variables, command);
+        let words = if is_trusted { MODEL } else { "--cacert FILE" };
+        assert!(has_succeeded == is_trusted && printed.contains(words), "{variables} {command}: {printed}");
+    }
+
+    let launch = "--json launch claude --print --cacert pomona.crt >plan";
+    let (is_planned, printed) = run("NODE_EXTRA_CA_CERTS=other.crt", launch);
+    assert!(is_planned, "{printed}");
+    let read = |file: &str| fs::read_to_string(home.join(file)).unwrap();
+    let plan: Value = serde_json::from_str(&read("plan")).unwrap();
+    let roots = read(plan["command"]["variables"]["NODE_EXTRA_CA_CERTS"].as_str().unwrap());
+    assert!(roots.starts_with(&read("pomona.crt")) && roots.ends_with(other), "{roots}");
+    assert_eq!(read("other.crt"), other);
+}
+
 #[test]
 fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
     let (mut desk, home) = (Machine::empty(), tempfile::tempdir().unwrap());
@@ -99,6 +130,7 @@ fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
     assert!(run(of_key).1.contains(fingerprint));
 
     let origin = format!("https://127.0.0.1:{}", desk.coordinator);
+    installed_authorities_count_unless_cacert_names_one(home.path(), &origin, key);
     let launch = |key: &str, flags: &str| {
         run(&format!(
             "POMONA_API_KEY={key} pomona --json launch codex --print --url {origin}/v1 {flags} >plan"

@@ -84,6 +84,24 @@ fn agents_get_the_settings_of_launch_and_their_commands_keep_the_usual_roots() {
 }
 
 #[test]
+fn the_users_own_authorities_stay_beside_the_root() {
+    let (home, _) = pasted(ORIGIN, Some(PEM));
+    let (own, company) = (home.path().join("our ca.pem"), PEM.replace("AAAA", "BBBB"));
+    fs::write(&own, &company).unwrap();
+
+    let agents = Tool::ALL.map(|tool| (tool.program(), tool.root_variable()));
+    for (program, variable) in agents.into_iter().chain(ROOT_VARIABLES.map(|name| ("env", name))) {
+        for (file, expected) in [("our ca.pem", format!("{PEM}{company}")), ("gone.pem", PEM.to_owned())] {
+            let got = shell(&home, &format!("{variable}='{file}' ~/pomona-team/run {program}"));
+            let path = got.lines().find_map(|line| line.strip_prefix(variable)?.strip_prefix('=')).unwrap();
+            assert_eq!(fs::read_to_string(path).unwrap(), expected, "{program} {variable}");
+            assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
+        }
+    }
+    assert_eq!(fs::read_to_string(own).unwrap(), company);
+}
+
+#[test]
 fn without_a_root_the_usual_ones_stay() {
     let (home, _) = pasted("http://10.0.0.2:7711", None);
     for command in ["env", "claude", "codex"] {

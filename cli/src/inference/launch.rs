@@ -49,8 +49,8 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         format!("{} is not a JSON object: correct or unset it", opencode::SETTINGS_VARIABLE)
     })?;
     if let Some(root) = options.remote.cacert.as_ref().filter(|_| endpoint.is_remote()) {
-        let root = std::path::absolute(root)?.to_string_lossy().into_owned();
-        invocation.variables.insert(tool.root_variable(), root);
+        let roots = local_settings::with_users_roots(config, root, tool.root_variable())?;
+        invocation.variables.insert(tool.root_variable(), roots);
         if let Some(warning) = tool.address_warning(&target.origin) {
             tables::inform(&format!("warning: {warning}"));
         }

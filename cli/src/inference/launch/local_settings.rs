@@ -74,6 +74,21 @@ pub(super) fn prepare_claude(
     Ok(())
 }
 
+/// The absolute path of a file with the cluster's root, and with the authorities that the user's `variable` names. The
+/// agent's commands inherit it, and may need a company's authority.
+pub(super) fn with_users_roots(config: &Config, root: &Path, variable: &str) -> anyhow::Result<String> {
+    let own = std::env::var_os(variable).and_then(|file| fs::read(file).ok()).unwrap_or_default();
+    if own.is_empty() {
+        return Ok(std::path::absolute(root)?.to_string_lossy().into_owned());
+    }
+
+    // The root comes first, because Node stops reading at a damaged certificate.
+    let root = fs::read(root).with_context(|| format!("cannot read {}", root.display()))?;
+    let both = format!("{}\n{}", String::from_utf8_lossy(&root), String::from_utf8_lossy(&own));
+    let name = format!("roots-{:016x}.pem", BuildHasherDefault::<DefaultHasher>::new().hash_one(&both));
+    write_private(config, &name, &both)
+}
+
 /// Writes a file into a folder that only this user can open, and returns its absolute path.
 fn write_private(config: &Config, name: &str, contents: &str) -> anyhow::Result<String> {
     let folder = config.state_folder().agents();
