@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs the coordinator as a launchd daemon, kills it, has it send on the LAN, and removes it.
+# Meanwhile a rented node joins it as a second daemon, and makes its encrypted volume with the real hdiutil.
 # usage: launchd.sh PROGRAM
 set -euo pipefail
 
@@ -42,12 +43,42 @@ check_local_network() {
     fi
 }
 
+wait_for_volume() {
+    for _ in $(seq 120); do
+        if [[ $(stat -f %d "$1") != $(stat -f %d "$1/..") ]]; then
+            return
+        fi
+        sleep 1
+    done
+    echo "error: no volume is mounted at $1" >&2
+    exit 1
+}
+
+# The volume is detached as at a logout, and has to return with its content.
+check_encrypted_volume() (
+    token=$("$program" token create --role rented --name rented | grep -o 'pomona-join-[^ ]*' | sed -n 1p)
+    export POMONA_STATE=$HOME/.pomona-rented POMONA_ENGINE=echo
+    models=$POMONA_STATE/node/models
+    trap 'cp "$POMONA_STATE/node.log" target/findings/daemon-rented.log || true
+        "$program" node uninstall-service || true' EXIT
+
+    "$program" join "$token" --coordinator 127.0.0.1:7712 --service --no-pull
+    wait_for_volume "$models"
+    hdiutil isencrypted "$models.sparsebundle" 2>&1 | grep 'encrypted: YES'
+    touch "$models/.kept"
+
+    hdiutil detach -force "$models"
+    wait_for_volume "$models"
+    test -e "$models/.kept"
+)
+
 max_files=$(sysctl -n kern.maxfiles)
 "$program" coordinator install-service
 plutil -lint "/Library/LaunchDaemons/$label.plist"
 wait_for_successor none
 sudo launchctl kill KILL "system/$label"
 wait_for_successor "$current"
+check_encrypted_volume
 check_local_network
 "$program" coordinator uninstall-service
 test ! -e "/Library/LaunchDaemons/$label.plist"

@@ -272,6 +272,7 @@ impl SessionContext {
                     }
                     // With each report, since the set also changes when another coordinator's session ends.
                     self.fetcher.pause(coordinators.paused_copies());
+                    self.vault.reattach();
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
                     self.send_report(send, &reported, coordinators).await?;

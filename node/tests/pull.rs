@@ -170,6 +170,29 @@ fn gated_model_needs_the_token_and_other_hosts_never_get_it() {
 }
 
 #[test]
+fn a_filters_refusal_names_its_status() {
+    let mut site = Site::new(files());
+    site.hub.intercept(|_| Some(response("403 Forbidden", "", b"<html>Blocked</html>")));
+    let refusal = site.refusal("");
+    assert!(refusal.contains("status 403") && !refusal.contains("not found"), "{refusal}");
+}
+
+#[test]
+fn nothing_is_pulled_beneath_an_unmounted_encrypted_volume() {
+    let mut site = Site::new(files());
+    let node = tempfile::tempdir().unwrap();
+    site.models = tempfile::tempdir_in(&node).unwrap();
+    let image = node.path().join("models.sparsebundle");
+
+    fs::create_dir(&image).unwrap();
+    assert!(site.refusal("").contains("not mounted"));
+    assert_eq!(site.folders(), 0);
+
+    fs::remove_dir(&image).unwrap();
+    site.pull("").unwrap();
+}
+
+#[test]
 fn an_expired_token_does_not_stop_a_public_model() {
     let mut site = Site::new(files());
     site.client.token = Some("hf_expired".to_owned());

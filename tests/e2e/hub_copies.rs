@@ -1,4 +1,4 @@
-//! A rented Mac takes a public model from its own hub, and from the cluster whatever that hub does not serve.
+//! A rented Mac takes a model of its own hub or of the public one from its own hub, and all else from the cluster.
 
 use std::fs;
 
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::coordinators::leads;
 
 const NAME: &str = "team/coder";
+const RECORD: &str = "node/models/team--coder/pomona.hub";
 /// Weights of three chunks.
 const WIDTH: usize = 576;
 const CHUNK_BYTES: usize = 4 << 20;
@@ -64,7 +65,23 @@ fn pull_to(office: &Machine, name: &str, role: &str, hub: &str) -> Machine {
 }
 
 fn record(machine: &Machine) -> Option<Value> {
-    serde_json::from_slice(&fs::read(machine.path("node/models/team--coder/pomona.hub")).ok()?).ok()
+    serde_json::from_slice(&fs::read(machine.path(RECORD)).ok()?).ok()
+}
+
+/// Rewrites the hub in a model's record. `None` makes a record of 0.9.0.
+fn set_recorded_hub(machine: &Machine, endpoint: Option<&str>) {
+    let mut changed = json!({ "commits": record(machine).unwrap()["commits"] });
+    if let Some(endpoint) = endpoint {
+        changed["endpoint"] = endpoint.into();
+    }
+    fs::write(machine.path(RECORD), changed.to_string()).unwrap();
+}
+
+/// An office whose model is recorded as one of the public hub, for which every mirror may be asked.
+fn office_of_the_public_hub(hub: &Hub) -> Machine {
+    let office = office(hub);
+    set_recorded_hub(&office, Some("https://huggingface.co"));
+    office
 }
 
 /// The bytes that a node's log says were left for the cluster.
@@ -78,7 +95,7 @@ fn left_by_hub(node: &Machine) -> usize {
 #[test]
 fn only_a_rented_mac_asks_its_hub_for_the_recorded_commit_and_without_a_token() {
     let (office_hub, own_hub) = (public_hub(), public_hub());
-    let office = office(&office_hub);
+    let office = office_of_the_public_hub(&office_hub);
     let commit = &record(&office).unwrap()["commits"][0];
     assert_eq!((&commit["repository"], &commit["commit"]), (&json!(NAME), &json!(COMMIT)));
 
@@ -107,7 +124,7 @@ fn the_planners_copy_comes_from_the_hub_too() {
 
 #[test]
 fn the_cluster_sends_only_what_the_hub_has_wrong() {
-    let office = office(&public_hub());
+    let office = office_of_the_public_hub(&public_hub());
     let one_wrong_bit = hub_with(json!({}), |weights| weights[CHUNK_BYTES + 1] ^= 1);
     let cut_short = hub_with(json!({}), |weights| weights.truncate(2 * CHUNK_BYTES + 1));
 
@@ -118,7 +135,7 @@ fn the_cluster_sends_only_what_the_hub_has_wrong() {
 #[test]
 fn an_absent_refusing_or_stalling_hub_leaves_the_copy_to_the_cluster() {
     let hub = public_hub();
-    let office = office(&hub);
+    let office = office_of_the_public_hub(&hub);
     let absent = format!("http://127.0.0.1:{}", pomona_tests::free_port());
 
     for (name, url) in [
@@ -148,14 +165,27 @@ fn gated_private_and_imported_models_get_no_record() {
 }
 
 #[test]
-fn an_old_model_is_copied_until_a_second_pull_records_its_commit() {
-    let (office_hub, own_hub) = (public_hub(), public_hub());
-    let office = office(&office_hub);
-    fs::remove_file(office.path("node/models/team--coder/pomona.hub")).unwrap();
-    let _first = pull_to(&office, "first", "rented", &own_hub.url);
-    assert_eq!(own_hub.requests(), "", "nothing is guessed from the name");
+fn a_companys_model_is_named_to_no_other_hub() {
+    let (company, other) = (public_hub(), public_hub());
+    let office = office(&company);
+    assert_eq!(record(&office).unwrap()["endpoint"], company.url);
+
+    let rented = pull_to(&office, "rented", "rented", &other.url);
+
+    assert_eq!(other.requests(), "");
+    assert!(!rented.log().contains(FROM_HUB), "the company's hub is not this Mac's");
+}
+
+#[test]
+fn an_old_model_is_copied_until_a_second_pull_records_its_hub() {
+    let hub = public_hub();
+    let office = office(&hub);
+    set_recorded_hub(&office, None);
+    let first = pull_to(&office, "first", "rented", &hub.url);
+    let log = first.log();
+    assert!(!log.contains(FROM_HUB) && !log.contains(NOT_FROM_HUB), "no hub is guessed: {log}");
 
     office.json(&["pull", NAME]);
 
-    assert_eq!(left_by_hub(&pull_to(&office, "second", "rented", &own_hub.url)), 0);
+    assert_eq!(left_by_hub(&pull_to(&office, "second", "rented", &hub.url)), 0);
 }

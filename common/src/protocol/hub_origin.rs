@@ -15,6 +15,9 @@ const COMMIT_CHARS: usize = 40;
 pub struct HubOrigin {
     /// The model's repository, and that of an MTP head which is published apart.
     pub commits: Vec<HubCommit>,
+    /// The URL of the hub that the model came from, without a login. Records of 0.9.0 have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
 }
 
 /// Files of a public repository at one commit.
@@ -51,7 +54,8 @@ mod tests {
     fn url(commit: &str, path: &str) -> Option<String> {
         let paths = [("model.safetensors".to_owned(), path.to_owned())].into();
         let commits = vec![HubCommit { repository: "o/m".parse().unwrap(), commit: commit.into(), paths }];
-        HubOrigin { commits }.url_segments("model.safetensors").map(|segments| segments.join("/"))
+        let origin = HubOrigin { commits, endpoint: None };
+        origin.url_segments("model.safetensors").map(|segments| segments.join("/"))
     }
 
     #[test]

@@ -18,7 +18,9 @@ use super::checksum::{self, Checksum};
 use super::download::{Downloads, Opened, RemoteFile, header};
 use super::gguf_choice::is_gguf;
 use super::source::{HubSource, is_path};
-use super::{PullError, Retries, adapter, is_plain, is_safetensors, json, stored_name, tower};
+use super::{
+    PullError, Retries, adapter, is_plain, is_safetensors, json, stored_name, tower, without_secrets,
+};
 
 const PUBLIC_HUB: &str = "https://huggingface.co";
 pub(super) const JSON: &str = "application/json";
@@ -59,6 +61,8 @@ pub struct Hub {
 
 /// The files that make one model, all of one commit.
 pub struct Snapshot {
+    /// As [`Hub::recorded_endpoint`].
+    endpoint: String,
     pub(super) repository: ModelName,
     pub(super) downloads: Downloads,
     pub(super) files: Vec<HubFile>,
@@ -145,7 +149,7 @@ impl Snapshot {
                 }),
             }
         }
-        HubOrigin { commits }
+        HubOrigin { commits, endpoint: Some(self.endpoint.clone()) }
     }
 
     pub(super) fn is_gguf(&self) -> bool {
@@ -191,6 +195,17 @@ impl Hub {
         Self::from_environment(&|name| endpoint.filter(|_| name == "HF_ENDPOINT").map(str::to_owned))
     }
 
+    /// The endpoint in one spelling and without a login, since a model's record travels to other machines.
+    fn recorded_endpoint(&self) -> String {
+        without_secrets(&self.endpoint).trim_end_matches('/').to_owned()
+    }
+
+    /// Whether this hub may learn a model's name. A company's hub calls models public that only the company may see.
+    pub(crate) fn may_be_asked_for(&self, origin: &HubOrigin) -> bool {
+        let source = origin.endpoint.as_deref();
+        source.is_some_and(|source| source == PUBLIC_HUB || source == self.recorded_endpoint())
+    }
+
     /// Opens a file for reading from an offset, and gives up soon.
     pub(crate) fn open_file(
         &self,
@@ -216,6 +231,7 @@ impl Hub {
         }
         drop_leftovers(&listing.downloads, &mut files)?;
         Ok(Snapshot {
+            endpoint: self.recorded_endpoint(),
             files,
             mtp_head: has_safetensors.then(|| self.mtp_head(&listing)).flatten(),
             repository: listing.repository,
@@ -301,7 +317,8 @@ impl Hub {
             404 if header(&response, "x-error-code") == Some("RevisionNotFound") => {
                 return Err(failed(format!("the model has no revision `{}`", source.revision)));
             }
-            401 | 403 | 404 => return Err(PullError::NoSuchModel(source.repository.clone())),
+            403 => return Err(PullError::Forbidden { url: without_secrets(url.as_str()) }),
+            401 | 404 => return Err(PullError::NoSuchModel(source.repository.clone())),
             status => return Err(failed(format!("status {status}"))),
         }
         let summary =
@@ -439,6 +456,26 @@ mod tests {
             });
             assert_eq!(hub.token.as_deref(), token, "{set}");
             assert_eq!(hub.cache, Some(home.path().join(cache)), "{set}");
+        }
+    }
+
+    #[test]
+    fn a_hub_is_asked_only_for_its_own_models_and_those_of_the_public_hub() {
+        let company = "https://hub.example";
+        for (source, own, is_asked) in [
+            (Some(company), company, true),
+            (Some("https://me:secret@HUB.example:443/"), company, true),
+            (Some("https://huggingface.co/"), company, true),
+            (Some(PUBLIC_HUB), PUBLIC_HUB, true),
+            (Some(company), PUBLIC_HUB, false),
+            (Some("https://hub.example/team"), company, false),
+            (Some("https://hub.example:8443"), company, false),
+            (Some("https://huggingface.co.example"), PUBLIC_HUB, false),
+            (None, PUBLIC_HUB, false),
+        ] {
+            let endpoint = source.map(|source| Hub::anonymous(Some(source)).recorded_endpoint());
+            let origin = HubOrigin { commits: Vec::new(), endpoint };
+            assert_eq!(Hub::anonymous(Some(own)).may_be_asked_for(&origin), is_asked, "{source:?} at {own}");
         }
     }
 }

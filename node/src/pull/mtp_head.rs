@@ -37,7 +37,7 @@ impl Hub {
 
     fn separate_head(&self, repository: ModelName) -> Result<Option<HubFile>, PullError> {
         let listing = match self.listing(&repository.into()) {
-            Err(PullError::NoSuchModel(_)) => return Ok(None),
+            Err(PullError::NoSuchModel(_) | PullError::Forbidden { .. }) => return Ok(None),
             listing => listing?,
         };
         let [Some(config), Some(weights)] =

@@ -11,7 +11,7 @@ use pomona_store::StoreError;
 use super::download::length;
 use super::gguf_choice::is_gguf;
 use super::{PullError, io_error, is_safetensors};
-use crate::store::{PARTIAL, check_name, partial_folder};
+use crate::store::{PARTIAL, check_name, partial_folder, vault};
 
 /// Most bytes that stay free on the disk beside a model; a tenth of a smaller model's size.
 const DISK_RESERVE_BYTES: u64 = 1 << 30;
@@ -35,6 +35,7 @@ impl Staging {
             });
         }
         check_name(models, name)?;
+        check_volume(models)?;
         let _awake = pomona_clocks::stay_awake();
         let path = partial_folder(models, name);
         fs::create_dir_all(&path).map_err(io_error(&path))?;
@@ -90,6 +91,11 @@ pub(super) fn is_resumable(error: &PullError) -> bool {
         | PullError::Unsupported(_) => false,
         _ => true,
     }
+}
+
+/// Refuses to write beneath a rented machine's encrypted volume.
+pub(super) fn check_volume(models: &Path) -> Result<(), PullError> {
+    if vault::is_unmounted(models) { Err(PullError::Unmounted) } else { Ok(()) }
 }
 
 /// Refuses to write `bytes` that would fill the disk.

@@ -154,6 +154,7 @@ impl StoreRequests {
 
     /// Refuses while a model would be written outside a rented machine's encrypted volume.
     fn check_writable(&self) -> Result<(), String> {
+        self.vault.reattach();
         match self.vault.state() {
             State::Closed | State::Open => Ok(()),
             State::Opening => {

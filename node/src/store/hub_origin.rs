@@ -9,10 +9,10 @@ use pomona_common::protocol::hub_origin::HubOrigin;
 
 const FILE: &str = "pomona.hub";
 
-/// A damaged record counts as none.
+/// A damaged record counts as none, and so does one of 0.9.0, which names no hub.
 pub(crate) fn read(folder: &Path) -> Option<HubOrigin> {
     let origin: HubOrigin = serde_json::from_slice(&fs::read(folder.join(FILE)).ok()?).ok()?;
-    (!origin.commits.is_empty()).then_some(origin)
+    (!origin.commits.is_empty() && origin.endpoint.is_some()).then_some(origin)
 }
 
 /// The model works without the record, so a failure is only logged.

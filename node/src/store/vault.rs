@@ -10,6 +10,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::state_folder::node_entry;
@@ -26,12 +28,14 @@ const MAX_IMAGE_SIZE: &str = "8t";
 const PROGRAM: &str = "hdiutil";
 /// Bytes copied between two checks for a shutdown.
 const COPY_BLOCK_BYTES: usize = 1 << 20;
+/// Time between attempts to attach a volume that was open before.
+const REATTACH_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum State {
     /// No key yet: the machine is not rented, or no coordinator has sent the key.
     Closed,
-    /// Nothing may be written to the store meanwhile.
+    /// Nothing may be written to the store meanwhile. Also after macOS has unmounted the volume, as at a logout.
     Opening,
     Open,
     /// Nothing may be written to the store, where it would lie in the clear.
@@ -50,6 +54,14 @@ pub(crate) struct Vault {
     state: Mutex<State>,
     /// Held while volumes are attached or detached.
     work: Mutex<()>,
+    /// Set from the first attachment until the volume is closed. Never taken while `state` is held.
+    attachment: Mutex<Option<Attachment>>,
+}
+
+#[derive(Debug)]
+struct Attachment {
+    key: StoreKey,
+    last_attempt: Instant,
 }
 
 impl Vault {
@@ -65,11 +77,45 @@ impl Vault {
             is_mounted,
             state: Mutex::new(State::Closed),
             work: Mutex::new(()),
+            attachment: Mutex::new(None),
         }
     }
 
     pub(crate) fn state(&self) -> State {
-        self.lock().clone()
+        let state = self.lock().clone();
+        if state == State::Open && self.is_ejected() { State::Opening } else { state }
+    }
+
+    fn is_ejected(&self) -> bool {
+        self.program.is_some() && !(self.is_mounted)(&self.models())
+    }
+
+    /// Attaches the volume in the background if it was open and is no longer mounted.
+    pub(crate) fn reattach(self: &Arc<Self>) {
+        if let Some(key) = self.begin_again(Instant::now()) {
+            tracing::warn!(lasting = true, "the encrypted volume is no longer mounted: attaching it again");
+            let vault = self.clone();
+            drop(tokio::task::spawn_blocking(move || vault.open(&key)));
+        }
+    }
+
+    /// Like [`begin`](Self::begin), for a volume that was open before. Returns its key.
+    fn begin_again(&self, now: Instant) -> Option<StoreKey> {
+        let mut attachment = self.attachment.lock();
+        let Attachment { key, last_attempt } = attachment.as_mut()?;
+        let mut state = self.lock();
+        let is_due = match *state {
+            State::Open => self.is_ejected(),
+            State::Failed(_) => now.saturating_duration_since(*last_attempt) >= REATTACH_INTERVAL,
+            State::Closed | State::Opening | State::Ended => false,
+        };
+        if !is_due {
+            return None;
+        }
+
+        *state = State::Opening;
+        *last_attempt = now;
+        Some(key.clone())
     }
 
     /// Marks the volume as opening. Returns whether [`open`](Self::open) is to be called.
@@ -97,7 +143,7 @@ impl Vault {
         *state = match opened {
             Ok(()) => State::Open,
             Err(error) => {
-                tracing::error!(%error, "cannot open the encrypted store, so this node cannot copy models");
+                tracing::error!(%error, lasting = true, "cannot open the encrypted store, so this node cannot copy models");
                 State::Failed(format!("cannot open the encrypted store: {error}"))
             }
         };
@@ -137,6 +183,7 @@ impl Vault {
         if self.clear().exists() {
             self.migrate_models(&self.clear(), &models)?;
         }
+        *self.attachment.lock() = Some(Attachment { key: key.clone(), last_attempt: Instant::now() });
         tracing::info!("this rented machine stores its models on an encrypted volume");
         Ok(())
     }
@@ -230,6 +277,7 @@ impl Vault {
         // Before the lock is taken: running work checks the state and stops.
         *self.lock() = State::Ended;
         let _work = self.work.lock();
+        *self.attachment.lock() = None;
         if let Some(program) = &self.program
             && self.folder.join(IMAGE).exists()
             && (self.is_mounted)(&self.models())
@@ -257,6 +305,12 @@ fn attach_at(program: &Path, image: &Path, folder: &Path, passphrase: &str) -> i
     let how = ["attach", "-stdinpass", "-nobrowse", "-owners", "on"];
     let attach = [how.as_slice(), &["-mountpoint", &at]].concat();
     run(program, &attach, image, Some(passphrase))
+}
+
+/// Whether the models folder has an encrypted volume that is not mounted, so that weights would lie in the clear. Any
+/// process can ask, also before a coordinator has sent the key.
+pub(crate) fn is_unmounted(models: &Path) -> bool {
+    models.with_file_name(IMAGE).exists() && !is_mounted(models)
 }
 
 /// Whether a volume is mounted there. A link to another disk is no mount: that disk belongs to the user.

@@ -16,6 +16,8 @@ pub enum FetchError {
     Broken(String, SourceFault),
     #[error("the copy is no longer wanted")]
     Stopped,
+    #[error("the encrypted volume is not mounted")]
+    Unmounted,
     #[error("cannot write the model; is the disk full?")]
     Io(#[from] io::Error),
     #[error("the copy needs {} MB more of disk, and {} MB are free", need.div_ceil(1_000_000), free / 1_000_000)]
@@ -29,9 +31,12 @@ pub enum FetchError {
 }
 
 impl FetchError {
-    /// Whether only the connection has failed, so that the copy waits for it.
+    /// Whether only the connection or the volume is away, so that the copy waits for it.
     pub fn is_interruption(&self) -> bool {
-        matches!(self, Self::NoSource(_, fault) | Self::Broken(_, fault) if fault.is_interruption)
+        match self {
+            Self::NoSource(_, fault) | Self::Broken(_, fault) => fault.is_interruption,
+            other => matches!(other, Self::Unmounted),
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use super::sources::{Offer, WeightSources};
 use super::{blocking, from_nodes};
 use crate::pull::Hub;
 use crate::store::record::{set_history, write_version};
-use crate::store::{check_name, fetch_folder, folder_of_name, hub_origin};
+use crate::store::{check_name, fetch_folder, folder_of_name, hub_origin, vault};
 
 pub struct Fetch<'a> {
     /// The store's folder.
@@ -72,12 +72,17 @@ impl Fetch<'_> {
         self.stop.run_until_cancelled(work).await.ok_or(FetchError::Stopped)
     }
 
+    fn check_volume(&self) -> Result<(), FetchError> {
+        if vault::is_unmounted(self.models) { Err(FetchError::Unmounted) } else { Ok(()) }
+    }
+
     /// Opens the partial model, and checks that the disk has room for the rest.
     async fn open(&self, manifest: Manifest) -> Result<Arc<Assembly>, FetchError> {
         let (name, total) = (&self.record.name, manifest.bytes());
         let folder = fetch_folder(self.models, name);
         let earlier = name.next_version_of().map(|_| folder_of_name(self.models, name));
 
+        self.check_volume()?;
         let (at, observer) = (folder.clone(), self.observer.clone());
         let opened = blocking(move || {
             if let Some(earlier) = earlier {
@@ -86,6 +91,8 @@ impl Fetch<'_> {
             Assembly::of(Partial::open(&at, manifest)?, observer)
         });
         let assembly = opened.await?;
+        // The volume may have left just before the files were opened. Open files stay on their volume.
+        self.check_volume()?;
 
         // An update overwrites the files of the version before.
         let need = assembly.missing_bytes().min(total.saturating_sub(assembly.partial.allocated_bytes()?));
@@ -107,6 +114,12 @@ impl Fetch<'_> {
         let Some((hub, origin)) = self.hub.zip(origin) else {
             return from_nodes.await;
         };
+        if !hub.may_be_asked_for(origin) {
+            tracing::info!(model = %self.record.name, "the model is not known to be of this machine's hub, so the cluster sends it");
+            // The coordinator would spare no laptop while it expects the hub to send.
+            (self.observer)(FetchEvent::HubEnded { has_failed: true });
+            return from_nodes.await;
+        }
 
         assembly.announce(CopySource::Hub);
         let mut download = HubDownload::new(hub, origin, assembly, self.pace);

@@ -388,6 +388,7 @@ impl FetchWorker {
     /// Waits until models may be written, so that none is stored outside the encrypted volume.
     async fn writable(&self, name: &ModelName) -> Result<(), FetchError> {
         loop {
+            self.vault.reattach();
             match self.vault.state() {
                 State::Closed | State::Open => return Ok(()),
                 State::Opening => tokio::time::sleep(VAULT_POLL_INTERVAL).await,

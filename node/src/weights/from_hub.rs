@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::assembly::Assembly;
 use super::work::Piece;
-use crate::pull::{Hub, Opened};
+use crate::pull::{Hub, Opened, PullError};
 
 /// Time for each chunk. A hub that is slower, at about 2 Mbit/s, is no better than an office's uplink.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -38,6 +38,12 @@ pub(super) struct Pause {
 impl Pause {
     fn after(trouble: impl ToString) -> Self {
         Self { why: trouble.to_string(), delay: RETRY_DELAY }
+    }
+
+    /// A proxy that has refused its password does not get it again during this attempt.
+    fn after_request(error: &PullError) -> Self {
+        let delay = if error.is_refused_login() { Duration::MAX } else { RETRY_DELAY };
+        Self { why: error.to_string(), delay }
     }
 }
 
@@ -141,7 +147,7 @@ impl FileReader {
     fn deliver(&self, first_chunk: u32) -> Result<(), Pause> {
         let from = u64::from(first_chunk) * CHUNK_BYTES;
         let opened = self.hub.open_file(&self.segments, from, self.cancel.clone());
-        let (start, mut body) = match opened.map_err(Pause::after)? {
+        let (start, mut body) = match opened.map_err(|error| Pause::after_request(&error))? {
             Opened::Body { start, body } => (start, body),
             Opened::Busy(delay) => {
                 let why = format!("it asks for a pause of {} s", delay.as_secs());
@@ -216,7 +222,7 @@ mod tests {
         let assembly = Arc::new(Assembly::of(partial, Arc::new(|_| {})).unwrap());
         let paths = [(name.clone(), name)].into();
         let commits = vec![HubCommit { repository: "org/m".parse().unwrap(), commit: "0".repeat(40), paths }];
-        let (origin, pace) = (HubOrigin { commits }, TransferThrottle::new(|| false));
+        let (origin, pace) = (HubOrigin { commits, endpoint: None }, TransferThrottle::new(|| false));
 
         let mut download = HubDownload::new(&hub, &origin, &assembly, &pace);
         let pause = download.run().await.unwrap();

@@ -34,6 +34,12 @@ pub(super) struct Offer {
     pub(super) origin: Option<HubOrigin>,
 }
 
+impl Offer {
+    fn names_a_hub(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.endpoint.is_some())
+    }
+}
+
 impl WeightSources {
     pub(super) fn kind(&self) -> CopySource {
         match self {
@@ -100,7 +106,7 @@ async fn offer(sessions: &[Session], model: &ModelName, wants_origin: bool) -> R
     let (mut first, mut fault) = (None, SourceFault::interruption("no source is reachable"));
     for session in sessions {
         match ask(session, model).await {
-            Ok(offer) if offer.origin.is_some() || !wants_origin => return Ok(offer),
+            Ok(offer) if offer.names_a_hub() || !wants_origin => return Ok(offer),
             Ok(offer) => first = first.or(Some(offer)),
             Err(error) => fault = fault.or(SourceFault::of(session, &error)),
         }

@@ -69,6 +69,35 @@ fn volume_is_created_once_and_absorbs_plaintext_models() -> io::Result<()> {
 }
 
 #[test]
+fn an_ejected_volume_is_not_open_and_is_attached_again_until_it_is_closed() -> io::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (node, attached) = (folder.path().join("node"), folder.path().join("attached"));
+    fs::create_dir_all(&node)?;
+    let vault = Vault::with(&node, Some(stand_in(folder.path())?), is_attached);
+    let key = StoreKey([7; 32]);
+    assert!(vault.begin());
+    vault.open(&key);
+    let now = Instant::now();
+    assert_eq!(vault.begin_again(now), None, "it is mounted");
+
+    fs::remove_file(&attached)?;
+    assert_eq!((vault.state(), vault.disk()), (State::Opening, None));
+    assert_eq!(vault.begin_again(now).as_ref(), Some(&key));
+    assert_eq!(vault.begin_again(now), None, "an attempt runs");
+
+    vault.open(&StoreKey([8; 32]));
+    assert!(matches!(vault.state(), State::Failed(_)));
+    assert_eq!(vault.begin_again(now), None, "too soon");
+    assert_eq!(vault.begin_again(now + REATTACH_INTERVAL).as_ref(), Some(&key));
+    vault.open(&key);
+    assert!(vault.state() == State::Open && attached.exists());
+
+    vault.close()?;
+    assert_eq!(vault.begin_again(now + 2 * REATTACH_INTERVAL), None);
+    Ok(())
+}
+
+#[test]
 fn linked_model_disk_is_preserved_and_migrated_into_the_volume() -> io::Result<()> {
     let folder = tempfile::tempdir()?;
     let (node, disk) = (folder.path().join("node"), folder.path().join("disk"));
@@ -147,6 +176,7 @@ fn store_stays_in_place_without_volume_encryption() -> io::Result<()> {
     assert!(vault.begin());
     vault.open(&StoreKey([7; 32]));
     assert_eq!((vault.state(), vault.disk()), (State::Open, None));
+    assert_eq!(vault.begin_again(Instant::now()), None);
     vault.close()?;
     assert_eq!(fs::read_dir(folder.path())?.count(), 0);
     Ok(())
