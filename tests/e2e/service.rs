@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use pomona_tests::macos::Mac;
 use pomona_tests::{Machine, SOON, eventually};
 use serde_json::Value;
 
@@ -54,6 +55,31 @@ fn service_install_captures_the_current_settings() {
         assert!(record.contains("install -m 644"), "{record}");
         assert!(record.contains("systemctl restart pomona-node.service"), "{record}");
     }
+}
+
+#[test]
+fn a_service_replaces_only_that_of_its_own_state_folder() {
+    let mac = Mac::new();
+    stand_in(&mac.path("usr/bin"), "launchctl", "");
+    let [own, other] = [(); 2].map(|()| {
+        let mut machine = Machine::empty();
+        mac.attach(&mut machine);
+        machine
+    });
+    let run = |machine: &Machine, verb: &str| {
+        machine.command(&["node", verb]).env_remove("SUDO_USER").output().unwrap()
+    };
+    let file = || fs::read_to_string(mac.path("Library/LaunchDaemons/dev.pomona.node.plist")).unwrap();
+
+    for _ in 0..2 {
+        let installed = run(&own, "install-service");
+        assert!(installed.status.success(), "{installed:?}");
+    }
+    let before = file();
+
+    let refused = run(&other, "install-service");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("another state folder"), "{refused:?}");
+    assert!(!refused.status.success() && file() == before);
 }
 
 #[test]

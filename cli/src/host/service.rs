@@ -133,6 +133,7 @@ fn installed_file(config: &Config, part: Part) -> Option<String> {
 /// Writes and loads the service. Returns the message for the user.
 fn apply(config: &Config, installation: &Installation, part: Part) -> anyhow::Result<String> {
     refuse_sudo()?;
+    refuse_foreign(config, installation, part)?;
     warn_of_logins();
     write(config, installation)?;
     activate(installation)?;
@@ -195,6 +196,16 @@ pub(crate) fn installed() -> Vec<PathBuf> {
             name.starts_with("dev.pomona.") || name.starts_with("pomona-")
         })
         .collect()
+}
+
+/// A machine has one service of each part, which may be another account's.
+pub(crate) fn refuse_foreign(config: &Config, installation: &Installation, part: Part) -> anyhow::Result<()> {
+    ensure!(
+        !installation.path.exists() || is_installed(config, part),
+        "{} belongs to another state folder: set POMONA_STATE to that one, or run `pomona {part} uninstall-service`",
+        installation.path.display()
+    );
+    Ok(())
 }
 
 /// With sudo the service would run as root, on root's state.

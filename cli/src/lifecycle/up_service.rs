@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use pomona_cluster_config::{Config, EngineKind, HttpEndpoint};
 use pomona_link::coordinator_credentials::RemovalState;
 
@@ -89,13 +89,8 @@ pub(crate) fn run(
 
 /// Refuses a service that would replace another state folder's, or fail at every start.
 fn check(config: &Config, service: &Service) -> anyhow::Result<()> {
-    let (part, path) = (service.part, service.installation().path);
-    if path.exists() && !service::is_installed(config, part) {
-        bail!(
-            "{} belongs to another state folder: set POMONA_STATE to that one, or run `pomona {part} uninstall-service`",
-            path.display()
-        );
-    }
+    let part = service.part;
+    service::refuse_foreign(config, &service.installation(), part)?;
     let variables: BTreeMap<String, String> = service.environment.iter().cloned().collect();
     let own = settings::load(service.config.as_deref(), &variables).with_context(|| {
         format!("the {part} would not start with its earlier settings; `pomona down` and `pomona {part} uninstall-service` drop them")
