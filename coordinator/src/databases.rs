@@ -102,10 +102,11 @@ fn with_remedy(state: &StateFolder, problem: String) -> LostState {
     let number = coordinator_credentials::read_number(&state.authority()).ok().flatten().unwrap_or(FOUNDER);
     let was_alone = fs::read_to_string(state.has_run_marker()).is_ok_and(|contents| contents == ALONE);
 
-    let restore = "run `pomona down` and `pomona restore FILE` with the latest backup, start Pomona again, and repeat \
-        the revocations since that backup";
-    let remedy = if was_alone {
-        format!("{restore}. Without a backup, move the state folder away to begin a new cluster")
+    // Without `recover`, the backup of a cluster with several coordinators would wait for the lost ones.
+    let restore = "run `pomona down`, `pomona restore FILE` with the latest backup and `pomona coordinator recover`, \
+        start Pomona again, and repeat the revocations since that backup";
+    let repair = if was_alone {
+        restore.to_owned()
     } else {
         format!(
             "replace this coordinator: run `pomona coordinator remove {number}` and `pomona coordinator add` on another \
@@ -113,7 +114,23 @@ fn with_remedy(state: &StateFolder, problem: String) -> LostState {
              one, first stop one of them for `pomona coordinator recover`. If no other is left, {restore}"
         )
     };
+
+    let remedy =
+        format!("{repair}. Until then `pomona node` serves this machine's models. {}", new_start(state));
     LostState { problem, remedy }
+}
+
+/// The last resort, which leaves the node's folder and its models in place.
+fn new_start(state: &StateFolder) -> String {
+    // A node that has joined would go on dialling the lost cluster.
+    let leave = if state.has_joined() { ", run `pomona leave --force`" } else { "" };
+
+    format!(
+        "Without a backup or another coordinator, move {} and {} away{leave}, and start Pomona: the new cluster keeps \
+         this machine's models, but the keys and members are lost",
+        state.authority().display(),
+        state.coordinator().display()
+    )
 }
 
 #[cfg(test)]
@@ -182,5 +199,27 @@ mod tests {
         fs::write(state.has_run_marker(), ALONE).unwrap();
         let lost = lost_state(&state).unwrap();
         assert!(lost.remedy.contains("pomona restore") && !lost.remedy.contains("remove"), "{lost}");
+    }
+
+    #[test]
+    fn every_remedy_recovers_after_a_restore_and_moves_only_the_coordinators_folders() {
+        for (marker, files, has_joined) in [
+            (ALONE, &["cluster/lost-state"][..], false),
+            ("", &["cluster/lost-state"], false),
+            (ALONE, &["cluster/lost-state", "node/membership/cluster"], true),
+        ] {
+            let (_root, state) = folder_with(Some(1), files);
+            fs::write(state.has_run_marker(), marker).unwrap();
+            let remedy = lost_state(&state).unwrap().remedy;
+
+            let (_, after_restore) = remedy.split_once("`pomona restore FILE`").unwrap();
+            let (with_backup, without) = after_restore.split_once("Without a backup").unwrap();
+            assert!(with_backup.contains("`pomona coordinator recover`"), "{remedy}");
+
+            let (authority, databases) = (state.authority(), state.coordinator());
+            let folders = format!("move {} and {} away", authority.display(), databases.display());
+            assert!(without.contains(&folders), "{remedy}");
+            assert_eq!(without.contains("`pomona leave --force`"), has_joined, "{remedy}");
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use pomona_tests::batches::create_key;
 use pomona_tests::databases::{Loss, refused_start};
-use pomona_tests::{Machine, SOON, eventually};
+use pomona_tests::{Machine, SOON, eventually, greedy, post_to};
 
 use super::copies::{await_status, restored};
 use super::warning::View::Doctor;
@@ -81,7 +81,8 @@ fn the_only_coordinator_that_has_lost_its_databases_is_restored_in_place() {
     Loss::MissingState.inflict(&only);
     assert!(!refused_start(&mut only).contains("coordinator remove"));
     let warning = Doctor.shows(&only, LOST);
-    for command in warning.commands() {
+    // The last command only bridges the time until the restore.
+    for command in warning.commands().iter().filter(|command| *command != "pomona node") {
         run(&mut only, &command.replace("FILE", backup.to_str().unwrap()));
     }
     only.start_up("echo");
@@ -89,6 +90,26 @@ fn the_only_coordinator_that_has_lost_its_databases_is_restored_in_place() {
     warning.goes(&only);
     await_status("its key works again", only.coordinator, &key, 200);
     eventually("its node is the same", SOON, || has_connected(&only, "desk", &node));
+}
+
+#[test]
+fn a_lone_mac_without_a_backup_keeps_its_models() {
+    let answers = |at: &Machine| post_to(at.node, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200;
+    let mut only = machine();
+    only.pull_model();
+    only.start_up("echo");
+    eventually("it answers", SOON, || answers(&only));
+    only.stop();
+
+    Loss::DamagedState.inflict(&only);
+    let error = refused_start(&mut only);
+    let (_, advice) = error.split_once("Without a backup").unwrap();
+    for folder in advice.split(' ').filter(|word| word.starts_with('/')) {
+        fs::rename(folder, format!("{folder}.away")).unwrap();
+    }
+
+    only.start_up("echo");
+    eventually("its model answers again", SOON, || answers(&only));
 }
 
 #[test]
