@@ -74,7 +74,10 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<ConfigCommand>,
     },
-    /// Install a newer package on this machine; if it fails to start, the present version returns.
+    /// Install a newer package on this machine.
+    ///
+    /// If it fails to start, the present version returns, except on a coordinator that has voted or
+    /// committed a change meanwhile. A single coordinator usually has, so run `pomona backup` first.
     Update(Update),
     /// Stop Pomona, and remove its services and programs from this machine. Models and state stay.
     Uninstall(Uninstall),
