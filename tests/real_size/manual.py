@@ -37,15 +37,16 @@ def format_row(row: Row) -> str:
     return f"| {' | '.join(row)} |"
 
 
+DETAILS = Path(__file__).with_name("details.md")
 RECOMMENDATIONS = Table(Path(__file__).with_name("recommendations.md"), "| chip | memory, GB | model |")
 CONTEXTS = Table("models.md", "| model | 16 GB | 24 GB | 32 GB, GPU limit of two thirds | 32 GB | 48 GB | 64 GB |")
 # The columns of that table. A context does not depend on the chip.
 CONTEXT_MACS = [Mac("M4 Pro", *memory) for memory in ((16, 9), (24, 9), (32, 8), (32, 9), (48, 9), (64, 9))]
-COUNTS = Table("real-size.md", "| model | Mac | context | chunk |")
+COUNTS = Table(DETAILS, "| model | Mac | context | chunk |")
 SPEEDS = Table("real-size.md", "| model | Mac | context | modelled prefill")
-DRAFTS = Table("real-size.md", "| model | Mac | drafts |")
+DRAFTS = Table(DETAILS, "| model | Mac | drafts |")
 QWEN4 = Table("real-size.md", "| Mac | context | Qwen 4's prefill |")
-BATCHES = Table("real-size.md", "| model | Mac | load |")
+BATCHES = Table(DETAILS, "| model | Mac | load |")
 
 
 def recommendations() -> list[tuple[str, Mac]]:

@@ -97,7 +97,8 @@ fn explain(error: anyhow::Error, file: &Path, config: &Config) -> anyhow::Error 
 fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manifest) {
     tables::say(&format!(
         "Coordinator {} of cluster {} is restored. Start it as before: `pomona up`, or `pomona coordinator`.\n\
-         It votes and leads once it has caught up with the other coordinators. Models and batch data are not in a backup.",
+         It votes and leads once it has caught up with the other coordinators. If they are all lost, first run `pomona coordinator recover`.\n\
+         Models and batch data are not in a backup.",
         manifest.coordinator, manifest.cluster
     ));
     tables::say(&format!(

@@ -46,6 +46,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Test this machine, and write a bug report", "pomona selftest --report pomona-report.json"),
     ("Run other people's requests only while plugged in", "pomona config set node.share mains"),
     ("Return a setting to its default", "pomona config unset node.share"),
+    ("Save the cluster's state before an update", "pomona backup monday.backup"),
     ("Install the package in the folder dist", "pomona update dist"),
     ("Remove Pomona without a question", "pomona uninstall --yes"),
 ];
