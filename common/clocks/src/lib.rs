@@ -13,6 +13,7 @@
 
 mod awake;
 mod jumps;
+mod setback;
 mod sleep;
 mod ticks;
 
@@ -102,6 +103,17 @@ pub fn earliest_s() -> u64 {
 /// The wall clock without a recent jump backward, to date what is deleted by its age.
 pub fn latest_s() -> u64 {
     with_jumps(|watch| watch.latest_s())
+}
+
+/// A reading of the clock, to compare with the ends of what is kept for up to `retention`. After the correction of a
+/// clock that was set back, the wrong time goes on for that long, since it has dated some of them.
+pub fn uncorrected_s(now_s: u64, retention: Duration) -> u64 {
+    with_jumps(|watch| watch.uncorrected_s(now_s, retention))
+}
+
+/// A jump backward within the last week, also one across a reboot, until it is corrected.
+pub fn setback() -> Option<Jump> {
+    with_jumps(|watch| watch.setback())
 }
 
 /// A recent jump of more than the [`TOLERANCE`].
