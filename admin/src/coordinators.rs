@@ -88,6 +88,9 @@ pub struct CoordinatorStatus {
     /// Only for the answering coordinator: the words of another one that refuses it as a duplicate, while it has no quorum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub duplicate: Option<String>,
+    /// Whether a wrong clock, its own or the answering coordinator's, keeps the two apart.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub clock_differs: bool,
 }
 
 impl CoordinatorStatus {

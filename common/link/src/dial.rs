@@ -8,7 +8,7 @@ use crate::error::LinkError;
 use crate::identity::{Identity, Role};
 use crate::purpose::Purpose;
 use crate::send_probe::probe_send;
-use crate::session::Session;
+use crate::session::{Session, is_about_validity};
 use crate::{dial_back, farewell, reply_address, tls};
 
 /// A port that only dials.
@@ -80,16 +80,6 @@ pub(crate) async fn connect(
             error if is_about_validity(&error) => LinkError::ClocksDiffer(address),
             error => failed(error.to_string()),
         })
-}
-
-/// Whether either side found a certificate expired or not valid yet. Both renew theirs in time, so a clock is wrong.
-fn is_about_validity(error: &quinn::ConnectionError) -> bool {
-    let expired = quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
-    match error {
-        quinn::ConnectionError::TransportError(error) => error.code == expired,
-        quinn::ConnectionError::ConnectionClosed(close) => close.error_code == expired,
-        _ => false,
-    }
 }
 
 /// Tells a silent peer from datagrams that never left this machine.

@@ -70,6 +70,16 @@ impl SilenceWatchdog {
     }
 }
 
+/// Whether either side found a certificate expired or not valid yet. Both renew theirs in time, so a clock is wrong.
+pub(crate) fn is_about_validity(error: &quinn::ConnectionError) -> bool {
+    let expired = quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
+    match error {
+        quinn::ConnectionError::TransportError(error) => error.code == expired,
+        quinn::ConnectionError::ConnectionClosed(close) => close.error_code == expired,
+        _ => false,
+    }
+}
+
 impl Session {
     pub(crate) fn new(connection: quinn::Connection, peer: Peer, purpose: Purpose, version: u16) -> Self {
         let watchdog = Arc::new(SilenceWatchdog::start(connection.clone()));
@@ -201,6 +211,11 @@ impl Session {
         };
         let detail = close.reason.strip_prefix(code.phrase().as_bytes())?.strip_prefix(b": ")?;
         Some(String::from_utf8_lossy(detail).into_owned())
+    }
+
+    /// Whether the peer has refused this side's certificate as not valid at its time.
+    pub fn has_ended_over_clocks(&self) -> bool {
+        self.connection.close_reason().as_ref().is_some_and(is_about_validity)
     }
 
     /// The code with which the peer has closed this session, if it is one to act on.

@@ -124,6 +124,8 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 waits: if this { replica.is_waiting() } else { health.is_waiting },
                 differs_in: health.differences.into_iter().map(str::to_owned).collect(),
                 duplicate: peers.duplicate_refusal().reason().filter(|_| this),
+                clock_differs: round_trip.is_none()
+                    && record.address.is_some_and(|address| peers.clock_differs(address)),
                 retired: removal.map(|removal| removal != RemovalState::Member),
                 removed_by: removal.and_then(RemovalState::told_by),
                 stored_version: if this { Some(u16::from(STORED)) } else { peers.version(*number) },

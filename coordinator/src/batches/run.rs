@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_api::Backend;
-use pomona_clocks::settled_s;
+use pomona_clocks::{settled_s, uncorrected_s};
 use pomona_common::{BatchId, limits};
 use pomona_decide::{BatchCommand, JobRecord};
 use pomona_raft::Replica;
@@ -172,7 +172,7 @@ async fn waits_of_leader(replica: &Replica, peers: &Peers) -> Option<Reasons> {
 async fn prune(replica: &Replica) {
     loop {
         pomona_clocks::tick(PRUNE_INTERVAL).await;
-        let now_s = settled_s();
+        let now_s = uncorrected_s(settled_s(), limits::BATCH_RETENTION);
         if replica.known().batches.needs_pruning(now_s)
             && replica.is_leader()
             && let Err(error) = replica.write(BatchCommand::Prune { now_s }.into()).await

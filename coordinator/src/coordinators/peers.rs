@@ -35,6 +35,8 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the others are asked whether they are retired.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const OFFER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a refusal over a certificate's dates counts: several dials.
+const CLOCK_REFUSAL_LIFETIME: Duration = Duration::from_secs(10);
 const STAYS_OUT: &str = "another process has this number";
 
 /// See the module's documentation. Clones share the sessions.
@@ -61,6 +63,8 @@ struct PeerTable {
     is_duplicate: bool,
     /// Whether a possible Local Network denial was logged; dials repeat for as long as it lasts.
     has_logged_denial: bool,
+    /// The latest dial of each address that failed over a certificate's dates.
+    clock_refusals: BTreeMap<SocketAddr, Duration>,
     removed: RemovedPeers,
     /// The latest answers of the connected coordinators.
     removals: BTreeMap<u64, RemovalState>,
@@ -119,6 +123,18 @@ impl Peers {
     /// The addresses of the removed coordinators that keep dialling this one.
     pub(crate) fn removed_but_running(&self) -> BTreeMap<u64, SocketAddr> {
         self.table().removed.running(self.now())
+    }
+
+    /// Whether a wrong clock, on either side, has just ended a dial of this address.
+    pub(crate) fn clock_differs(&self, address: SocketAddr) -> bool {
+        let now = self.now();
+        self.table().clock_refusals.get(&address).is_some_and(|at| now < *at + CLOCK_REFUSAL_LIFETIME)
+    }
+
+    fn note_clock_refusal(&self, address: SocketAddr) {
+        let (now, mut table) = (self.now(), self.table());
+        table.clock_refusals.retain(|_, at| now < *at + CLOCK_REFUSAL_LIFETIME);
+        table.clock_refusals.insert(address, now);
     }
 
     /// What a connected coordinator has said of its own removal, if anything.
@@ -291,8 +307,17 @@ impl Peers {
         let now = self.now();
         self.table().contacts.dialled(address, answered, now);
         self.0.wake_dialer.notify_one();
-        if let Ok(session) = dialled {
-            self.serve(session, replica).await;
+
+        let clocks_differ = match dialled {
+            Ok(session) => {
+                self.serve(session.clone(), replica).await;
+                // The peer checks this side's certificate only after the dial has succeeded.
+                session.has_ended_over_clocks()
+            }
+            Err(error) => matches!(error, LinkError::ClocksDiffer(_)),
+        };
+        if clocks_differ {
+            self.note_clock_refusal(address);
         }
     }
 

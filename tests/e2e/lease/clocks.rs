@@ -7,7 +7,7 @@ use pomona_tests::{Machine, SOON, eventually};
 use serde_json::{Value, json};
 
 use super::{holds, left, names, rented};
-use crate::coordinators::leads;
+use crate::coordinators::{leads, voters};
 
 const DAY_S: i64 = 86_400;
 /// The longest wait of deletions, by the manual.
@@ -57,6 +57,56 @@ fn wrong_clocks_have_their_own_verdicts() {
     eventually("the jump is named", SOON, || all_say(&coordinator, "jumped 3 h ahead"));
     coordinator.set_clocks(0, 0);
     eventually("the warnings go", SOON, || !coordinator.pomona(&["status"]).1.contains("clock"));
+}
+
+#[test]
+fn coordinators_on_both_sides_name_a_wrong_clock() {
+    let (mut good, mut wrong) = (Machine::with_clocks(), Machine::with_clocks());
+    start(&mut good);
+    let mut third = Machine::empty();
+    for other in [&mut wrong, &mut third] {
+        other.join(&good, &["coordinator", "add"]);
+        other.start_coordinator();
+    }
+    eventually("all three vote", SOON, || voters(&good) == [1, 2, 3]);
+
+    wrong.stop();
+    assert!(!good.pomona(&["status"]).1.contains("clock"));
+    wrong.set_clocks(0, 3600);
+    // As when its setting has lasted.
+    std::fs::remove_file(wrong.path("clock")).unwrap();
+    wrong.start_coordinator();
+
+    eventually("the others name it", SOON, || all_say(&good, "the clocks of coordinator 2 ("));
+    eventually("it names them", SOON, || {
+        wrong.pomona(&["status"]).1.contains("the clocks of coordinator 1 (")
+    });
+}
+
+#[test]
+fn a_boot_in_the_past_is_named_and_its_correction_deletes_no_file() {
+    let mut coordinator = Machine::with_clocks();
+    start(&mut coordinator);
+    eventually("the clock is recorded", SOON, || coordinator.path("clock").exists());
+    coordinator.stop();
+    coordinator.set_clocks(0, -400 * DAY_S);
+    start(&mut coordinator);
+    eventually("the boot is named", SOON, || all_say(&coordinator, "jumped 400 days back"));
+
+    coordinator.set_clocks(HOLD_S, -400 * DAY_S);
+    let client = Client { port: coordinator.coordinator, key: "" };
+    client.wait_ready();
+    let file = format!("/v1/files/{}", client.upload(b"{}\n"));
+    let has_file = || client.call("GET", &file, &Value::Null).0 == 200;
+
+    coordinator.set_clocks(HOLD_S, 0);
+    assert!(has_file());
+    coordinator.set_clocks(2 * HOLD_S, 0);
+    std::thread::sleep(ROUNDS);
+    assert!(has_file());
+
+    coordinator.set_clocks(31 * DAY_S as u64, 0);
+    assert!(!has_file());
 }
 
 #[test]

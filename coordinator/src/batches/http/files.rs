@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::Response;
 use pomona_api::{fields, json_response};
-use pomona_clocks::{latest_s, wall_s};
+use pomona_clocks::{latest_s, uncorrected_s, wall_s};
 use pomona_common::{FileId, limits};
 use pomona_decide::{BatchCommand, ClusterState, FileRecord, NewFile};
 use serde_json::{Value, json};
@@ -19,10 +19,15 @@ use crate::random;
 const FILE_LIMIT: SizeLimit =
     SizeLimit { bytes: limits::JOB_INPUT_BYTES, remedy: "split the file, and create a batch for each part" };
 
+/// The time by which files have expired for their readers.
+pub(super) fn expiry_now_s() -> u64 {
+    uncorrected_s(wall_s(), limits::BATCH_RETENTION)
+}
+
 /// Finds a file of the caller by its public id.
 pub(super) fn lookup(call: &Call, state: &ClusterState, text: &str) -> Result<(FileId, FileRecord), Error> {
     let found = FileId::from_public(text).and_then(|id| {
-        let file = state.file_for(call.owner, id, wall_s())?;
+        let file = state.file_for(call.owner, id, expiry_now_s())?;
         objects::purpose_name(file.purpose).map(|_| (id, file.clone()))
     });
     found.ok_or_else(|| call.not_found("file", text))
@@ -67,7 +72,7 @@ pub(super) async fn list(call: &Call) -> Result<Response, Error> {
         let file = FileId::from_public(text).and_then(|id| state.file_for(call.owner, id, 0));
         file.map(|file| file.number).or_else(|| call.deleted_number(text))
     })?;
-    let files = state.files_for(call.owner, wall_s()).into_iter();
+    let files = state.files_for(call.owner, expiry_now_s()).into_iter();
     let files = files.filter(|(_, file)| {
         let name = objects::purpose_name(file.purpose);
         name.is_some_and(|name| purpose.as_deref().is_none_or(|wanted| wanted == name))

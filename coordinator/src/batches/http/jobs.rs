@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::call::Call;
 use super::error::Error;
+use super::files::expiry_now_s;
 use super::objects;
 use super::paging::{Listing, PageRequest};
 use super::repeats::RETRY_COUNT_HEADER;
@@ -93,7 +94,7 @@ fn results_file(call: &Call, state: &ClusterState, text: &str) -> Result<FileRec
             "this batch has no results yet: wait until its `processing_status` is `ended`, or cancel it",
         ));
     }
-    let file = job.output_file.and_then(|id| state.file_for(call.owner, id, wall_s()));
+    let file = job.output_file.and_then(|id| state.file_for(call.owner, id, expiry_now_s()));
     file.cloned().ok_or_else(|| match job.errors.first() {
         Some(error) => Error::not_found(format!("this batch failed, and has no results: {}", error.message)),
         None => Error::not_found("the results of this batch have expired"),
