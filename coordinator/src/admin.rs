@@ -127,6 +127,7 @@ pub(crate) fn serve(
 ) -> io::Result<()> {
     let socket = AdminSocket::bind(path)?;
     let service = admin.backend.admin.clone();
+    tasks.spawn(crate::until_stop(&stop, usage::compaction::run(admin.clone())));
     let router = routes().into_router(admin);
     let attached = service.attach(router.clone());
     tasks.spawn(async move {

@@ -64,20 +64,24 @@ fn remedy_at(coordinators: &[CoordinatorStatus], retired: u64, by: Option<u64>, 
     }
 }
 
-/// The ledger of the coordinator that answered, while it takes no more usage, or soon will not.
+/// The ledger of the coordinator that answered, while it takes no more usage, or is about to compact old months.
 pub fn full_ledger(status: &Status) -> Option<Item> {
     let folder = status.full_ledger.as_ref().or(status.filling_ledger.as_ref())?;
-    let state = if status.full_ledger.is_some() {
-        "is full, so reports lack new usage"
+    let (state, remedy) = if status.full_ledger.is_some() {
+        (
+            "is full, so reports lack new usage",
+            format!(
+                "move the folders of the newest months out of {folder}, and likewise on the other coordinators"
+            ),
+        )
     } else {
-        "is over 80 % full, and a full one takes no usage"
+        (
+            "is over 80 % full: at its limit, the oldest months keep only their sums, and lose their single requests",
+            format!("to keep those, copy the folders of old months out of {folder}"),
+        )
     };
 
-    Some(Item::new(
-        Warn,
-        format!("the ledger of coordinator {} {state}", status.raft.number),
-        format!("move the folders of old months out of {folder}, and likewise on the other coordinators"),
-    ))
+    Some(Item::new(Warn, format!("the ledger of coordinator {} {state}", status.raft.number), remedy))
 }
 
 pub(super) fn of_storage(FillingStorage { owner, usage }: &FillingStorage) -> Item {
@@ -196,12 +200,13 @@ pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
 pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
     let (severity, effect) =
         if has_quorum(coordinators) { (Warn, "") } else { (Bad, ", so there is no quorum") };
-    let item = |CoordinatorStatus { number, name, .. }: &CoordinatorStatus| {
-        Item::new(
-            severity,
-            format!("coordinator {number} ({name}) is unreachable{effect}"),
-            format!("start it, or run `pomona doctor` on {name}"),
-        )
+    let item = |CoordinatorStatus { number, name, clock_differs, .. }: &CoordinatorStatus| {
+        let remedy = if *clock_differs {
+            "it runs, and connects once the wrong clock is set".to_owned()
+        } else {
+            format!("start it, or run `pomona doctor` on {name}")
+        };
+        Item::new(severity, format!("coordinator {number} ({name}) is unreachable{effect}"), remedy)
     };
     let missing = coordinators.iter().filter(|one| one.votes && !one.this && !one.connected);
     missing.map(item).collect()

@@ -18,6 +18,8 @@ const NOTES: [&str; 6] = [
     "A missed minute is one in which a request arrived that missed a budget, failed, or found no machine although it had a TTFT budget. Acceptance runs count too.",
     "Clouds cost what the coordinator's configuration says today, in the same currency. Elsewhere is the same tokens at the prices of the list.",
 ];
+const STORED_SUMS: &str =
+    "Clouds cost what they did when the sums were stored. Earlier backups have the single requests.";
 const UNKNOWN_SENDER: &str =
     "The sender (unknown) has the requests that a coordinator before 0.5.0 collected.";
 
@@ -41,6 +43,8 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     tables.push(price_table(prices));
     tables.push(Table::new(INCOMPLETE, summary.incomplete.iter().map(|why| vec![("reason", text(why))])));
     let mut notes = NOTES.map(String::from).to_vec();
+    notes.extend(compaction_note(summary));
+    notes.extend(summary.is_compacted.then(|| STORED_SUMS.to_owned()));
     notes.extend(senders.iter().any(|totals| totals.name == UNKNOWN).then(|| UNKNOWN_SENDER.to_owned()));
     notes.extend(price_notes(summary, prices));
     notes.extend(options::missing_inputs(summary, prices));
@@ -53,6 +57,15 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
         tables,
         notes,
     }
+}
+
+/// Says what a month has lost at the ledger's limit.
+pub fn compaction_note(summary: &Summary) -> Option<String> {
+    summary.is_compacted.then(|| {
+        "At its limit, the ledger kept only this month's sums. To keep the requests of other months, copy their \
+         folders from coordinator/ledger."
+            .to_owned()
+    })
 }
 
 fn sentence(summary: &Summary, bill: &Bill<'_>) -> String {

@@ -47,6 +47,15 @@ fn column(table: &Value, name: &str) -> Value {
 }
 
 #[test]
+fn only_a_compacted_month_says_that_its_requests_are_gone() {
+    for is_compacted in [false, true] {
+        let summary = Summary { is_compacted, ..summary() };
+        let notes = pomona_report::finance::report(&summary, &PriceList::default(), &ASSUMPTIONS).notes;
+        assert_eq!(notes.iter().any(|note| note.contains("only this month's sums")), is_compacted);
+    }
+}
+
+#[test]
 fn costs_follow_from_the_records_and_the_prices() {
     let list = "item,name,price\nenergy,,0.3 €\nrent,,0.2\nrent,rented,0.1\npurchase,,1440\ninput,,1\ncached_input,m,0.1\noutput,,4";
     let report = report(&PriceList::parse(list.as_bytes()).unwrap());

@@ -26,6 +26,7 @@ pub(super) const MANIFEST: &str = "backup.json";
 pub(super) const FORMAT_VERSION: u64 = 1;
 /// Far more than logs and journals of years.
 const MAX_UNPACKED_BYTES: u64 = 16 << 30;
+const PACK_ATTEMPTS: u32 = 3;
 /// Longest wait for another backup.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -161,13 +162,32 @@ fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Man
     let partial = file.with_added_extension("partial");
     let _ = fs::remove_file(&partial);
 
-    let written = pack(root, database_folder, &manifest, &partial)
+    let written = pack_again_if_changed(root, database_folder, &manifest, &partial)
         .and_then(|()| verify(&partial, &state).map_err(|error| explain_failed_check(error, root)))
         .and_then(|()| Ok(durable::publish(&partial, file)?));
     if written.is_err() {
         let _ = fs::remove_file(&partial);
     }
     written.map(|()| manifest)
+}
+
+/// A compaction deletes the records of old months, and their sums are not among the files that were listed before.
+fn pack_again_if_changed(
+    root: &Path,
+    database_folder: &Path,
+    manifest: &Manifest,
+    file: &Path,
+) -> anyhow::Result<()> {
+    let is_deletion = |error: &anyhow::Error| {
+        error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::NotFound)
+    };
+    for _ in 1..PACK_ATTEMPTS {
+        match pack(root, database_folder, manifest, file) {
+            Err(error) if is_deletion(&error) && file.exists() => fs::remove_file(file)?,
+            packed => return packed,
+        }
+    }
+    pack(root, database_folder, manifest, file)
 }
 
 fn pack(root: &Path, database_folder: &Path, manifest: &Manifest, file: &Path) -> anyhow::Result<()> {

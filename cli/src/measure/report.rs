@@ -47,7 +47,8 @@ pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
     let Some(screen) = Screen::unless(report.all).filter(|_| is_plain) else {
         return documents::write(document, &report.output, json, Format::Text);
     };
-    tables::say(&brief::lines(screen, &document, &finance::price_notes(&summary, &prices)).join("\n"));
+    let notes = [Vec::from_iter(finance::compaction_note(&summary)), finance::price_notes(&summary, &prices)];
+    tables::say(&brief::lines(screen, &document, &notes.concat()).join("\n"));
     Ok(())
 }
 

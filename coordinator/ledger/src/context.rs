@@ -65,10 +65,16 @@ impl Context {
                 Fact::Full { day_s } if month.seconds().contains(&day_s) => {
                     context.losses.insert("a full ledger refused records of batch jobs".to_owned());
                 }
+                Fact::Late { name, month: late } if late == month => {
+                    context
+                        .losses
+                        .insert(format!("{name} delivered records after the month was reduced to its sums"));
+                }
                 Fact::Gap { .. }
                 | Fact::RemovedUnread { .. }
                 | Fact::Unwritten { .. }
                 | Fact::Full { .. }
+                | Fact::Late { .. }
                 | Fact::Ticket(_) => {}
             }
         }

@@ -1,14 +1,18 @@
 //! A coordinator's copy of the cluster's records: usage and its senders by month, names, and the steps of acceptance runs.
 //!
 //! Each book is a set of lines that only grows. Lines are delivered at least once and stored at most once, so ledgers
-//! converge in any order, and need no consensus.
+//! converge in any order, and need no consensus. At its limit, a ledger replaces its oldest months by their sums.
 #![forbid(unsafe_code)]
 
+mod compaction;
 mod context;
+mod files;
+mod key_uses;
 mod latest;
 mod month;
 mod records;
 mod requests;
+mod room;
 mod senders;
 mod series;
 mod store;
@@ -17,6 +21,7 @@ mod summary;
 mod tests;
 mod totals;
 
+pub use key_uses::KeyUseIndex;
 pub use month::Month;
 pub use records::{Fact, Record, TicketSetup};
 pub use requests::{FoundRequests, PastRequest, RequestQuery};

@@ -23,6 +23,11 @@ impl Month {
         Self { first_day: day - Duration::days(i64::from(day.day()) - 1) }
     }
 
+    /// The first month of 1970 is its own predecessor.
+    pub(crate) fn previous(self) -> Self {
+        Self::of(self.seconds().start.saturating_sub(1))
+    }
+
     /// Its span in seconds since 1970.
     pub fn seconds(self) -> Range<u64> {
         let start = self.first_day.midnight().assume_utc().unix_timestamp() as u64;

@@ -6,6 +6,8 @@ use pomona_common::{Class, CloudName, KeyId, KnobSet, MachineRole, ModelName, No
 use pomona_journal::{LossesByDay, MAX_LOSS_DAYS};
 use serde::{Deserialize, Serialize};
 
+use crate::month::Month;
+
 /// The part of an endpoint's usage record that is summed up. Those of version 0.1.0 lack the first node and token.
 #[derive(Debug, Deserialize)]
 pub struct Record {
@@ -85,6 +87,11 @@ pub enum Fact {
     /// A full ledger refused records of batch jobs from the day that starts at `day_s`.
     Full {
         day_s: u64,
+    },
+    /// Records of a month arrived after its compaction, and were dropped.
+    Late {
+        name: String,
+        month: Month,
     },
     Ticket(Box<TicketSetup>),
 }

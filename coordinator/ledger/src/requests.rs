@@ -89,7 +89,7 @@ impl Ledger {
         let facts = [self.facts()?, facts].concat();
         // Most lines need not be parsed then.
         let id_field = query.request.as_ref().map(|id| format!("\"request\":\"{id}"));
-        let mut found = FoundRequests::default();
+        let (mut found, mut compacted) = (FoundRequests::default(), Vec::new());
 
         for book in self.books()? {
             let Book::Usage(month) = book else {
@@ -102,8 +102,9 @@ impl Ledger {
             let context = Context::of(month, facts.clone());
             let mut senders = SenderIndex::new(self.path(Book::Senders(month)));
             senders.catch_up(&context)?;
-            let mut latest = BTreeMap::new();
+            let (mut latest, mut lines) = (BTreeMap::new(), 0);
             pomona_journal::for_each_line(&self.path(book), |line| {
+                lines += 1;
                 let has_id = id_field.as_ref().is_none_or(|field| line.contains(field));
                 let record = has_id.then(|| serde_json::from_str::<Record>(&line).ok()).flatten();
                 let Some(record) = record.filter(|record| query.includes(record.at_ms)) else {
@@ -119,12 +120,20 @@ impl Ledger {
                     found.left_out += 1;
                 }
             })?;
+            compacted.extend(self.lacks_records(month, lines)?.then(|| month.to_string()));
 
             found
                 .requests
                 .extend(latest.into_iter().map(|((_, line), record)| describe(record, &line, &context)));
             let surplus = found.requests.len().saturating_sub(MAX_FOUND_REQUESTS);
             found.left_out += found.requests.drain(..surplus).len() as u64;
+        }
+
+        if !compacted.is_empty() {
+            found.incomplete.push(format!(
+                "the ledger has kept only the sums of {}, whose single requests are in earlier backups",
+                compacted.join(", ")
+            ));
         }
         Ok(found)
     }

@@ -19,13 +19,10 @@ use serde_json::Value;
 use crate::latest::Latest;
 use crate::month::Month;
 use crate::records::{Fact, Record, TicketSetup};
+use crate::room::{Level, MAX_BYTES};
 use crate::senders::{Attribution, SenderIndex};
 use crate::summary::{Summary, SummaryBuilder};
 
-/// Some fifteen million requests. A full ledger takes no more usage, and deletes nothing.
-const MAX_BYTES: u64 = 8 << 30;
-/// From this size on, operators are warned.
-const WARNING_BYTES: u64 = MAX_BYTES / 5 * 4;
 const DAY_S: u64 = 24 * 3600;
 const ONE_FILE: Bounds = Bounds { file_bytes: u64::MAX, files: 1 };
 /// Each open book has a hash of every line in memory.
@@ -34,6 +31,10 @@ const MAX_OPEN_BOOKS: usize = 6;
 const USAGE: &str = "usage";
 /// A cursor of this name asks for the books of senders, which ledgers before 0.5.0 cannot decode.
 const WITH_SENDERS: &str = "senders";
+/// A cursor of this name asks for the books of sums, which ledgers up to 0.9.0 cannot decode.
+const WITH_SUMS: &str = "sums";
+/// An endpoint has a cursor of this name until its journal has been read to the end once.
+const FIRST_READ: &str = "first_read";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Book {
@@ -42,6 +43,8 @@ pub enum Book {
     /// Written and sent before the month's usage, so that a record does not appear without its sender.
     Senders(Month),
     Usage(Month),
+    /// What stays of the month's usage after its compaction.
+    Sums(Month),
 }
 
 impl Book {
@@ -51,8 +54,22 @@ impl Book {
             Book::Steps => "steps".into(),
             Book::Senders(month) => format!("{month}/senders"),
             Book::Usage(month) => month.to_string(),
+            Book::Sums(month) => format!("{month}/sums"),
         }
     }
+
+    /// The month of a book that a compaction deletes.
+    fn month_of_records(self) -> Option<Month> {
+        match self {
+            Book::Senders(month) | Book::Usage(month) => Some(month),
+            Book::Facts | Book::Steps | Book::Sums(_) => None,
+        }
+    }
+}
+
+/// A cursor of this name declines a month's records. Ledgers up to 0.9.0 ignore it, and send each record once.
+fn declining(month: Month) -> String {
+    format!("{month}/compacted")
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,18 +93,22 @@ pub type Cursors = BTreeMap<String, String>;
 /// A handle on the books; clones share them.
 #[derive(Debug, Clone)]
 pub struct Ledger {
-    number: u64,
+    pub(crate) number: u64,
+    pub(crate) max_bytes: u64,
     own_usage: PathBuf,
-    folder: PathBuf,
+    pub(crate) folder: PathBuf,
     /// The most recently used one first.
-    open: Arc<Mutex<Vec<OpenBook>>>,
+    pub(crate) open: Arc<Mutex<Vec<OpenBook>>>,
     latest: Arc<Mutex<Latest>>,
     /// As of the last [`Ledger::check_room`].
-    measured_bytes: Arc<AtomicU64>,
+    pub(crate) level: Arc<Mutex<Level>>,
+    /// As of the last [`Ledger::set_clock`].
+    now_s: Arc<AtomicU64>,
+    late_count: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
-struct OpenBook {
+pub(crate) struct OpenBook {
     book: Book,
     journal: Journal,
     hasher: RandomState,
@@ -131,23 +152,47 @@ impl Ledger {
     pub fn new(number: u64, folder: PathBuf, own_usage: PathBuf) -> Self {
         Self {
             number,
+            max_bytes: MAX_BYTES,
             own_usage,
             folder,
             open: Arc::default(),
             latest: Arc::default(),
-            measured_bytes: Arc::default(),
+            level: Arc::default(),
+            now_s: Arc::default(),
+            late_count: Arc::default(),
         }
     }
 
-    /// Adds the lines that the book lacks, durably, and returns their number.
+    /// Tells the ledger the time, by which it tells today's records from old ones. Deletions do not go by it.
+    pub fn set_clock(&self, now_s: u64) {
+        self.now_s.store(now_s, Ordering::Relaxed);
+    }
+
+    pub(crate) fn today(&self) -> Month {
+        Month::of(self.now_s.load(Ordering::Relaxed))
+    }
+
+    /// Adds the lines that the book lacks, durably, and returns their number. A compacted month takes none.
     pub fn add(&self, book: Book, lines: &[String]) -> io::Result<usize> {
         let mut books = self.open.lock();
-        if matches!(book, Book::Senders(_) | Book::Usage(_)) && !self.check_room()? {
-            return Err(io::Error::other(format!(
-                "it is full; move old months out of {}",
-                self.folder.display()
-            )));
+        if let Some(month) = book.month_of_records() {
+            if self.is_compacted(month)? {
+                return Ok(0);
+            }
+            if !self.takes(month)? {
+                let folder = self.folder.display();
+                return Err(io::Error::other(format!("it is full; move the newest months out of {folder}")));
+            }
         }
+        self.append(&mut books, book, lines)
+    }
+
+    pub(crate) fn append(
+        &self,
+        books: &mut Vec<OpenBook>,
+        book: Book,
+        lines: &[String],
+    ) -> io::Result<usize> {
         // A failed write leaves the book closed, so that its hashes are read from the disk again.
         let mut open = match books.iter().position(|open| open.book == book).map(|at| books.remove(at)) {
             Some(open) if self.path(book).exists() => open,
@@ -164,23 +209,28 @@ impl Ledger {
         Ok(new.len())
     }
 
-    /// Measures the ledger, and returns whether it takes more usage.
+    /// Measures the ledger, and returns whether it takes today's usage.
     pub fn check_room(&self) -> io::Result<bool> {
-        let bytes = self.bytes()?;
-        self.measured_bytes.store(bytes, Ordering::Relaxed);
-        Ok(bytes < MAX_BYTES)
+        self.takes(self.today())
     }
 
-    /// The ledger's folder, if it was full when it was last measured. Reads no file.
+    fn takes(&self, month: Month) -> io::Result<bool> {
+        Ok(self.sizes()?.takes(month, self.today(), self.max_bytes))
+    }
+
+    /// The ledger's folder, if it refused today's usage when it was last measured. Reads no file.
     pub fn full_folder(&self) -> Option<&Path> {
-        (self.measured_bytes.load(Ordering::Relaxed) >= MAX_BYTES).then_some(&self.folder)
+        (*self.level.lock() == Level::Full).then_some(&self.folder)
     }
 
-    /// The same for a ledger that has reached 80 % of its limit, and is not full yet.
+    /// The same for a ledger that is near its limit, where it compacts old months.
     pub fn filling_folder(&self) -> Option<&Path> {
-        (WARNING_BYTES..MAX_BYTES)
-            .contains(&self.measured_bytes.load(Ordering::Relaxed))
-            .then_some(&self.folder)
+        (*self.level.lock() == Level::Filling).then_some(&self.folder)
+    }
+
+    /// The number of records that came too late for their compacted months, since the last call. Reads no file.
+    pub fn take_late_count(&self) -> u64 {
+        self.late_count.swap(0, Ordering::Relaxed)
     }
 
     pub fn add_facts(&self, facts: &[Fact]) -> io::Result<()> {
@@ -194,10 +244,22 @@ impl Ledger {
         if source.knows_keys && !page.losses.is_empty() {
             self.add_facts(&Fact::of_losses(&source.name, &page.losses))?;
         }
+
+        let cursors = self.stored_cursors(source.origin);
+        let is_first_read = cursors.contains_key(FIRST_READ) || !cursors.contains_key(USAGE);
+        let stays_first_read = is_first_read && page.is_full();
         if page.lines.is_empty() {
+            if is_first_read {
+                // An idle endpoint is read in full, even if the disk has no room to note that.
+                let _ = self.advance_endpoint(source.origin, page.cursor, false);
+            }
             return Ok(());
         }
+
         let records = valid_records(page.lines, source.knows_keys);
+        // A first reading, as after a restore, repeats records that the sums have.
+        let is_news = !is_first_read && cursors.get(USAGE) != Some(&page.cursor);
+        let late = if is_news { self.note_late(&source.name, &records)? } else { 0 };
         let sender = match source.origin {
             Origin::Own => IngressId::Coordinator(self.number),
             Origin::Coordinator(number) => IngressId::Coordinator(number),
@@ -211,7 +273,26 @@ impl Ledger {
             self.add_facts(&[Fact::Gap { name: source.name.clone(), at_s: *at_s }])?;
         }
         self.add_by_month(Book::Usage, records.into_iter().map(|record| (record.at_s, record.text)))?;
-        self.advance(source.origin, USAGE.into(), page.cursor)
+        self.advance_endpoint(source.origin, page.cursor, stays_first_read)?;
+        self.late_count.fetch_add(late, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Notes for reports that compacted months miss some of these records, and returns their number.
+    fn note_late(&self, name: &str, records: &[RecordLine]) -> io::Result<u64> {
+        let mut counts: BTreeMap<Month, u64> = BTreeMap::new();
+        for record in records {
+            *counts.entry(Month::of(record.at_s)).or_default() += 1;
+        }
+
+        let mut late = 0;
+        for (month, count) in counts {
+            if self.is_compacted(month)? {
+                self.add_facts(&[Fact::Late { name: name.to_owned(), month }])?;
+                late += count;
+            }
+        }
+        Ok(late)
     }
 
     /// Files usage records that are in no endpoint's journal, such as those of batch jobs.
@@ -222,6 +303,7 @@ impl Ledger {
             let days: BTreeSet<_> = records.iter().map(|record| record.at_s - record.at_s % DAY_S).collect();
             self.add_facts(&days.into_iter().map(|day_s| Fact::Full { day_s }).collect::<Vec<_>>())?;
         }
+        self.late_count.fetch_add(self.note_late("a batch job", &records)?, Ordering::Relaxed);
 
         if let Some(sender) = sender {
             self.add_senders(&records, sender)?;
@@ -292,7 +374,14 @@ impl Ledger {
             };
             pages.push((Book::Facts, notice));
         }
-        let is_wanted = |book: &Book| !matches!(book, Book::Senders(_)) || cursors.contains_key(WITH_SENDERS);
+        let is_wanted = |book: &Book| match *book {
+            Book::Facts | Book::Steps => true,
+            Book::Senders(month) => {
+                cursors.contains_key(WITH_SENDERS) && !cursors.contains_key(&declining(month))
+            }
+            Book::Usage(month) => !cursors.contains_key(&declining(month)),
+            Book::Sums(_) => cursors.contains_key(WITH_SUMS),
+        };
         for book in self.books()?.into_iter().filter(is_wanted) {
             if pages.last().is_some_and(|(_, page)| page.is_full()) {
                 break;
@@ -304,10 +393,15 @@ impl Ledger {
         Ok(pages)
     }
 
-    /// The cursors to send to another ledger. The request for senders is not stored, or a downgrade would repeat it.
+    /// The cursors to send to another ledger. The requests among them are not stored, or a downgrade would repeat them.
     pub fn cursors(&self, origin: Origin) -> Cursors {
         let mut cursors = self.stored_cursors(origin);
-        cursors.insert(WITH_SENDERS.into(), String::new());
+        // Records that are not declined are only dropped later.
+        let months = self.months().unwrap_or_default().into_iter();
+        let declined = months.filter(|month| self.is_compacted(*month).unwrap_or(false)).map(declining);
+
+        let requests = [WITH_SENDERS, WITH_SUMS].map(String::from).into_iter().chain(declined);
+        cursors.extend(requests.map(|name| (name, String::new())));
         cursors
     }
 
@@ -320,16 +414,16 @@ impl Ledger {
         self.stored_cursors(origin).remove(USAGE).unwrap_or_default()
     }
 
-    /// Sums up a month. `facts` are those that may not be stored yet.
-    pub fn summary(
+    /// Sums up the records of a month, and counts them. `facts` include the stored ones.
+    pub(crate) fn sum_up(
         &self,
         month: Month,
         facts: Vec<Fact>,
         cloud_prices: BTreeMap<(CloudName, ModelName), Prices>,
         now_s: u64,
-    ) -> io::Result<Summary> {
-        let mut builder = SummaryBuilder::new(month, [self.facts()?, facts].concat(), cloud_prices);
-        let mut damaged = 0_u64;
+    ) -> io::Result<(Summary, u64)> {
+        let mut builder = SummaryBuilder::new(month, facts, cloud_prices);
+        let (mut records, mut damaged) = (0_u64, 0_u64);
         let mut senders = SenderIndex::new(self.path(Book::Senders(month)));
         let folder = self.path(Book::Usage(month));
         let mut page = pomona_journal::read_after(&folder, "")?;
@@ -341,6 +435,7 @@ impl Ledger {
                     Ok(record) => {
                         let record = Record { sender: senders.sender_of(&line), ..record };
                         builder.add(&record);
+                        records += 1;
                         self.latest.lock().add(&record, line);
                     }
                     // The record of a torn write is fetched and stored again.
@@ -350,13 +445,10 @@ impl Ledger {
             page = pomona_journal::read_after(&folder, &page.cursor)?;
         }
         let mut summary = builder.finish(now_s);
-        if !self.check_room()? {
-            summary.incomplete.push("the ledger is full".to_owned());
-        }
         if damaged > 0 {
             summary.incomplete.push(format!("the ledger has corrupt lines ({damaged})"));
         }
-        Ok(summary)
+        Ok((summary, records))
     }
 
     pub fn facts(&self) -> io::Result<Vec<Fact>> {
@@ -400,7 +492,7 @@ impl Ledger {
         }
     }
 
-    fn parsed<T: DeserializeOwned>(&self, book: Book) -> io::Result<Vec<T>> {
+    pub(crate) fn parsed<T: DeserializeOwned>(&self, book: Book) -> io::Result<Vec<T>> {
         let lines = pomona_journal::lines(&self.path(book))?;
         Ok(lines.iter().filter_map(|line| serde_json::from_str(line).ok()).collect())
     }
@@ -408,8 +500,18 @@ impl Ledger {
     fn advance(&self, origin: Origin, name: String, cursor: String) -> io::Result<()> {
         let mut cursors = self.stored_cursors(origin);
         cursors.insert(name, cursor);
+        self.store_cursors(origin, &cursors)
+    }
+
+    fn advance_endpoint(&self, origin: Origin, cursor: String, is_first_read: bool) -> io::Result<()> {
+        let mut cursors = Cursors::from([(USAGE.to_owned(), cursor)]);
+        cursors.extend(is_first_read.then(|| (FIRST_READ.to_owned(), String::new())));
+        self.store_cursors(origin, &cursors)
+    }
+
+    fn store_cursors(&self, origin: Origin, cursors: &Cursors) -> io::Result<()> {
         fs::create_dir_all(self.folder.join("cursors"))?;
-        fs::write(self.cursor_file(origin), serde_json::to_vec(&cursors)?)
+        fs::write(self.cursor_file(origin), serde_json::to_vec(cursors)?)
     }
 
     fn cursor_file(&self, origin: Origin) -> PathBuf {
@@ -418,19 +520,6 @@ impl Ledger {
             Origin::Coordinator(number) => format!("cursors/coordinator-{number}.json"),
             Origin::Node(id) => format!("cursors/node-{id}.json"),
         })
-    }
-
-    pub(crate) fn books(&self) -> io::Result<BTreeSet<Book>> {
-        fs::create_dir_all(&self.folder)?;
-        let months =
-            fs::read_dir(&self.folder)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        let books = months.flat_map(|month| [Book::Senders(month), Book::Usage(month)]);
-        Ok(books.chain([Book::Facts, Book::Steps]).collect())
-    }
-
-    fn bytes(&self) -> io::Result<u64> {
-        let folders = self.books()?.into_iter().flat_map(|book| fs::read_dir(self.path(book)));
-        Ok(folders.flatten().filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum())
     }
 
     pub(crate) fn path(&self, book: Book) -> PathBuf {

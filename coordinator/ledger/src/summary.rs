@@ -34,6 +34,9 @@ pub struct Summary {
     pub clouds: Vec<Totals>,
     /// Reasons why records may be missing.
     pub incomplete: Vec<String>,
+    /// Whether these are stored sums, whose single requests are deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_compacted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -163,6 +166,7 @@ impl SummaryBuilder {
             machines,
             clouds: rows(self.clouds, CloudName::to_string),
             incomplete: losses.into_iter().collect(),
+            is_compacted: false,
         }
     }
 }

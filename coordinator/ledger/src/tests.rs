@@ -1,3 +1,4 @@
+mod compaction;
 mod senders;
 
 use std::fs;
@@ -162,12 +163,12 @@ fn peer_syncs_a_multi_page_backlog() {
 #[test]
 fn full_ledger_rejects_writes_and_still_serves_peers() {
     let folder = tempfile::tempdir().unwrap();
-    let [full, peer] = ["full", "peer"].map(|name| open(folder.path().join(name)));
+    let [mut full, peer] = ["full", "peer"].map(|name| open(folder.path().join(name)));
     let endpoint = folder.path().join("full.own");
     write(&endpoint, 9, &record(DECEMBER_S, 5));
     full.add_own_usage().unwrap();
-    let sparse = fs::File::create(folder.path().join("full/2026-12/filler")).unwrap();
-    sparse.set_len(8 << 30).unwrap();
+    full.set_clock(DECEMBER_S);
+    full.max_bytes = 100;
     write(&endpoint, 9, &record(DECEMBER_S, 7));
     assert!(full.add_own_usage().unwrap_err().to_string().contains("is full"));
     assert!(full.read_after(&Cursors::new()).unwrap()[0].1.is_behind);
@@ -179,17 +180,17 @@ fn full_ledger_rejects_writes_and_still_serves_peers() {
 #[test]
 fn a_report_says_that_a_full_ledger_has_refused_a_jobs_records() {
     let folder = tempfile::tempdir().unwrap();
-    let ledger = open(folder.path().join("ledger"));
+    let mut ledger = open(folder.path().join("ledger"));
+    ledger.set_clock(DECEMBER_S);
     ledger.add_records(vec![record(DECEMBER_S, 5).to_string()], None).unwrap();
     assert!(ledger.full_folder().is_none() && december(&ledger).incomplete.is_empty());
 
-    let filler = folder.path().join("ledger/2026-12/filler");
-    fs::File::create(&filler).unwrap().set_len(8 << 30).unwrap();
+    ledger.max_bytes = 100;
     assert!(ledger.add_records(vec![record(DECEMBER_S, 7).to_string()], None).is_err());
     assert!(ledger.full_folder().is_some());
     assert!(december(&ledger).incomplete.contains(&"the ledger is full".to_owned()));
 
-    fs::remove_file(filler).unwrap();
+    ledger.max_bytes = 1000;
     assert_eq!(december(&ledger).incomplete, ["a full ledger refused records of batch jobs"]);
     assert!(ledger.full_folder().is_none());
 }

@@ -30,6 +30,7 @@ impl AsyncLedger {
         let permit = threads.acquire_owned().await.map_err(io::Error::other)?;
         let outcome = tokio::task::spawn_blocking(move || {
             let _permit = permit;
+            ledger.set_clock(pomona_clocks::wall_s());
             work(&ledger)
         });
         outcome.await?.map_err(|error| {
@@ -44,6 +45,10 @@ impl AsyncLedger {
 
     pub(crate) fn filling_folder(&self) -> Option<String> {
         self.ledger.filling_folder().map(|folder| folder.display().to_string())
+    }
+
+    pub(crate) fn take_late_count(&self) -> u64 {
+        self.ledger.take_late_count()
     }
 
     pub(crate) fn latest(&self, name_of: impl Fn(IngressId) -> Option<String>) -> Vec<Value> {

@@ -1,11 +1,15 @@
 //! Usage of the whole cluster: a month for `pomona report`, and the present for the page.
 
+pub(super) mod compaction;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pomona_admin::usage::{self as api, CurrentUsage};
 use pomona_clocks::wall_s;
 use pomona_common::policy::spending::IngressId;
+use pomona_common::{CloudName, ModelName, Prices};
 use pomona_decide::ClusterState;
 use pomona_ledger::{
     Fact, FoundRequests, Month, RequestQuery, SeriesIndex, Steps, Summary, Totals, UsageSeries,
@@ -159,6 +163,12 @@ async fn series(
 }
 
 async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {
+    let (facts, prices) = (unstored_facts(admin), cloud_prices(admin));
+    let summary = admin.peers.ledger().call(move |ledger| ledger.summary(month, facts, prices, wall_s()));
+    summary.await.map_err(unavailable)
+}
+
+fn cloud_prices(admin: &Admin) -> BTreeMap<(CloudName, ModelName), Prices> {
     let clouds = admin.backend.clouds.known().iter();
     let prices = clouds.flat_map(|(name, cloud)| {
         cloud
@@ -166,13 +176,13 @@ async fn summarise(admin: &Admin, month: Month) -> Result<Summary, AdminError> {
             .iter()
             .filter_map(move |(model, there)| Some(((name.clone(), model.clone()), there.prices?)))
     });
-    let prices = prices.collect();
+    prices.collect()
+}
 
+/// A full disk keeps these out of the ledger.
+fn unstored_facts(admin: &Admin) -> Vec<Fact> {
     let state = admin.backend.replica.known();
-    // A full disk keeps these out of the ledger.
-    let facts = [facts(&state), admin.gatherer.own_losses(), ended_leases(&state, wall_s())].concat();
-    let summary = admin.peers.ledger().call(move |ledger| ledger.summary(month, facts, prices, wall_s()));
-    summary.await.map_err(unavailable)
+    [facts(&state), admin.gatherer.own_losses(), ended_leases(&state, wall_s())].concat()
 }
 
 /// Without a leader, a node stays a member after its lease. Its rent has ended all the same.

@@ -107,27 +107,65 @@ fn a_dialled_node_is_found_at_another_address() {
     undialled.goes(&hosted);
 }
 
+/// A sparse file of no records, in a month that the test does not read.
+fn fill_ledger(at: &Machine, month: &str, bytes: u64) {
+    let folder = at.path(&format!("coordinator/ledger/{month}"));
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::File::create(folder.join("00000001.jsonl")).unwrap().set_len(bytes).unwrap();
+}
+
 #[test]
-fn a_full_ledger_is_named_until_its_old_months_are_moved() {
+fn old_months_keep_their_sums_at_the_limit_and_a_copy_keeps_their_requests() {
     let mut office = machine();
-    let month = office.path("coordinator/ledger/2020-03");
     office.start_coordinator();
     eventually("it leads", SOON, || crate::coordinators::leads(&office));
+    let file = |month: &str| office.path(&format!("coordinator/ledger/{month}/00000001.jsonl"));
+    for (month, at_ms) in [("1970-01", 0_u64), ("1970-02", 3_000_000_000), ("1970-03", 6_000_000_000)] {
+        let record =
+            format!(r#"{{"at_ms":{at_ms},"model":"m","class":"batch","outcome":"left","answers":[]}}"#);
+        fill_ledger(&office, month, 0);
+        std::fs::write(file(month), record + "\n").unwrap();
+    }
+    let total = || office.json(&["report", "--month", "1970-01"])["total"].take();
+    let requests = || office.pomona(&["report", "--month", "1970-01", "--table", "requests"]).2;
+    let before = total();
+    assert_eq!(before[0]["requests"], 1);
     assert!(!office.pomona(&["status"]).1.contains("ledger"));
 
-    std::fs::create_dir_all(&month).unwrap();
-    let records = std::fs::File::create(month.join("00000001.jsonl")).unwrap();
-    records.set_len(7 << 30).unwrap();
-    let (_, out, errors) = office.pomona(&["report"]);
-    assert!(!(out + &errors).contains("the ledger is full"));
+    fill_ledger(&office, "2099-01", 7 << 30);
+    assert_eq!(total(), before);
     STATUS.shows(&office, "is over 80 % full");
+    assert!(Dashboard.shows(&office, "lose their single requests").remedy.contains("copy the folders"));
+    let copy = std::fs::read(file("1970-01")).unwrap();
 
-    records.set_len(8 << 30).unwrap();
-    let (_, out, errors) = office.pomona(&["report"]);
-    assert!((out + &errors).contains("the ledger is full"));
+    fill_ledger(&office, "2099-01", 8 << 30);
+    eventually("the oldest month is compacted", SOON, || !file("1970-01").exists());
+    assert_eq!(total(), before);
+    assert!(file("1970-02").exists() && requests().contains("only the sums of 1970-01"));
+    assert!(office.pomona(&["report", "--month", "1970-01"]).1.contains("only this month's sums"));
+
+    std::fs::remove_file(file("2099-01")).unwrap();
+    std::fs::write(file("1970-01"), copy).unwrap();
+    assert!(!requests().contains("only the sums"));
+}
+
+#[test]
+fn a_full_ledger_is_named_until_its_newest_months_are_moved() {
+    let mut office = machine();
+    office.start_coordinator();
+    eventually("it leads", SOON, || crate::coordinators::leads(&office));
+    let month = pomona_ledger::Month::of(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).to_string();
+    let is_full = |at: &Machine| {
+        let (_, out, errors) = at.pomona(&["report", "--month", "2020-03"]);
+        (out + &errors).contains("the ledger is full")
+    };
+
+    fill_ledger(&office, &month, 8 << 30);
+    assert!(is_full(&office));
     Doctor.shows(&office, "is full, so reports lack new usage");
     let warning = STATUS.shows(&office, "is full, so reports lack new usage");
 
-    std::fs::rename(month, office.path("2020-03")).unwrap();
+    std::fs::rename(office.path(&format!("coordinator/ledger/{month}")), office.path(&month)).unwrap();
+    assert!(!is_full(&office));
     warning.goes(&office);
 }

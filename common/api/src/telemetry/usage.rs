@@ -154,6 +154,11 @@ impl UsageLog {
         self.lost.load(Ordering::Relaxed)
     }
 
+    /// Counts records that the ledger has refused for good.
+    pub fn count_lost(&self, records: u64) {
+        self.lost.fetch_add(records, Ordering::Relaxed);
+    }
+
     /// Records that could not be written, including those before a restart.
     pub fn losses(&self) -> &Losses {
         &self.losses

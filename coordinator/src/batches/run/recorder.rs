@@ -42,9 +42,10 @@ pub(super) struct Recorder {
     sealed: u64,
     open: OpenSegment,
     seal_at: Option<Instant>,
-    /// At most one task, which returns whether the ledgers have its usage records.
-    commits: JoinSet<Result<bool, RunError>>,
-    is_usage_stored: bool,
+    /// At most one task, which returns the number of its usage records that the ledgers lack, or `None` if they have all.
+    commits: JoinSet<Result<Option<u64>, RunError>>,
+    /// The sum of those.
+    unstored: Option<u64>,
 }
 
 impl Recorder {
@@ -53,7 +54,7 @@ impl Recorder {
         let open = OpenSegment::new(context)?;
         let mut commits = JoinSet::new();
         let (shared, resumed) = (context.clone(), job.clone());
-        commits.spawn(async move { Ok(usage::replay(&shared, &resumed).await.is_ok()) });
+        commits.spawn(async move { Ok(usage::replay(&shared, &resumed).await.is_err().then_some(0)) });
         Ok(Self {
             context: context.clone(),
             id,
@@ -61,7 +62,7 @@ impl Recorder {
             open,
             seal_at: None,
             commits,
-            is_usage_stored: true,
+            unstored: None,
         })
     }
 
@@ -108,22 +109,24 @@ impl Recorder {
     /// Waits for the running commit; `None` if there is none. Safe to cancel.
     pub(super) async fn committed(&mut self) -> Option<Result<(), RunError>> {
         let result = self.commits.join_next().await?;
-        let is_stored = result.unwrap_or_else(|error| Err(error.into()));
-        Some(is_stored.map(|is_stored| self.is_usage_stored &= is_stored))
+        let unstored = result.unwrap_or_else(|error| Err(error.into()));
+        Some(unstored.map(|unstored| self.unstored = sum(self.unstored, unstored)))
     }
 
     /// Commits the remaining lines at once, and returns the job's record with all of them.
     pub(super) async fn close(mut self) -> Result<JobRecord, RunError> {
         self.committed().await.transpose()?;
         if self.open.totals.lines() > 0 {
-            self.is_usage_stored &= commit(self.context.clone(), self.id, self.sealed, self.open).await?;
+            let unstored = commit(self.context.clone(), self.id, self.sealed, self.open).await?;
+            self.unstored = sum(self.unstored, unstored);
             self.sealed += 1;
         }
         let job = self.context.job_at(self.id, self.sealed)?;
         // The results do not wait for a ledger that stays full.
-        if !self.is_usage_stored
+        if let Some(unstored) = self.unstored
             && let Err(error) = usage::replay(&self.context, &job).await
         {
+            pomona_api::Backend::usage(&*self.context.backend).count_lost(unstored);
             tracing::warn!(
                 batch = self.id.public(job.spec.dialect), %error,
                 "cannot store the usage records of a batch, so reports may be incomplete: check the coordinators' disks"
@@ -133,13 +136,17 @@ impl Recorder {
     }
 }
 
+fn sum(left: Option<u64>, right: Option<u64>) -> Option<u64> {
+    left.into_iter().chain(right).reduce(u64::saturating_add)
+}
+
 /// Commits a segment together with the trailing ones that it absorbs, and then stores its usage records.
 async fn commit(
     context: Arc<Context>,
     id: BatchId,
     sealed: u64,
     open: OpenSegment,
-) -> Result<bool, RunError> {
+) -> Result<Option<u64>, RunError> {
     let job = context.job_at(id, sealed)?;
     let sizes: Vec<u64> = job.segments.iter().map(|segment| segment.blob.bytes).collect();
     let absorbed = pomona_batch::absorbed(&sizes, open.writer.bytes());
@@ -163,5 +170,8 @@ async fn commit(
     // The endpoint must know the charge from the state before it stops counting it as pending.
     keys::learn(context.backend.access(), context.replica());
     drop(open.charge);
-    Ok(usage::store(&context, job.spec.owner, &open.records).await.is_ok())
+    Ok(usage::store(&context, job.spec.owner, &open.records)
+        .await
+        .is_err()
+        .then_some(open.records.len() as u64))
 }
