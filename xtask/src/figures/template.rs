@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `{GROUP > FIGURE}`, `{FIGURE}` | a figure, with its range and failed rounds |
 //! | `{FIGURE in %}` | a share as a percentage |
-//! | `{FIGURE, rounded}` | a figure with two digits, without its range |
+//! | `{FIGURE, rounded}` | a figure with two digits, without its range; also after `in %` |
 //! | `{source}`, `{libraries}` | sentences on the command, version, machine and libraries |
 //! | `{/POINTER}` | any value of the result, by its JSON pointer |
 
@@ -66,10 +66,11 @@ pub(super) fn fill<'a>(template: &str, result: &'a Value) -> (String, Vec<Row<'a
 /// Formats a figure with two digits; `None` for other placeholders.
 fn rounded(result: &Value, placeholder: &str) -> Option<String> {
     let name = placeholder.strip_suffix(", rounded")?;
+    let (name, factor) = name.strip_suffix(" in %").map_or((name, 1.0), |share| (share, 100.0));
     let key = name.split_once(" > ").unwrap_or(("", name));
     let (_, _, figure) =
         rows(&result["figures"]).into_iter().find(|(group, figure, _)| (*group, *figure) == key)?;
-    figure.get("value").unwrap_or(figure).as_f64().map(two_digits)
+    figure.get("value").unwrap_or(figure).as_f64().map(|value| two_digits(value * factor))
 }
 
 fn two_digits(value: f64) -> String {
