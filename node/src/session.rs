@@ -272,7 +272,6 @@ impl SessionContext {
                     }
                     // With each report, since the set also changes when another coordinator's session ends.
                     self.fetcher.pause(coordinators.paused_copies());
-                    self.vault.reattach();
                     let reported = reports.borrow_and_update().clone();
                     self.send_versions(send, &mut sent_versions).await?;
                     self.send_report(send, &reported, coordinators).await?;
@@ -290,6 +289,8 @@ impl SessionContext {
         reported: &Reported,
         coordinators: &Coordinators,
     ) -> Result<(), LinkError> {
+        // No event tells of an unmounted volume.
+        self.vault.reattach();
         let declines = *self.requests.ingress.share.declines().borrow();
 
         // First, because the planner acts on a session's first report.
@@ -402,6 +403,11 @@ impl SessionContext {
         }
     }
 
+    fn follow_catalogue(&self, catalogue: Arc<Vec<ModelRecord>>) {
+        self.fetcher.set_catalogue(&catalogue);
+        self.instructed.set_catalogue(catalogue);
+    }
+
     async fn on_message(
         &self,
         session: &Session,
@@ -421,8 +427,7 @@ impl SessionContext {
             }
             CoordinatorMessage::Catalogue { applied, models } => {
                 coordinators.learn_catalogue(session.peer().role, applied, models);
-                self.instructed.set_catalogue(coordinators.catalogue());
-                self.fetcher.set_catalogue(&coordinators.catalogue());
+                self.follow_catalogue(coordinators.catalogue());
             }
             CoordinatorMessage::Contexts(contexts) => {
                 coordinators.learn_contexts(session.peer().role, contexts)
