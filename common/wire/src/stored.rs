@@ -22,7 +22,7 @@ use crate::WireError;
 /// | 20 | 348f1cc6 | stopped models (`Command::StopModel`, `ResumeModel`) |
 /// | 21 | feb0bb53, 60f85424, aab123f3 | grants for the machines of former coordinators (`Command::GrantFormerCoordinator`), default reasoning efforts (in `SetSampling`); between coordinators, the call that opens the team's endpoint (`OPEN_ENDPOINT_CODE`) |
 /// | 22 | 64868c94 | skipped numbers of coordinators (`Command::SkipCoordinatorNumbers`); between coordinators, the calls that ask whether one is retired, or has a quorum (`REMOVAL_CODE`, `QUORUM_CODE`) |
-/// | 23 | 24ce4933 | uses of models that a wrong clock dated (`Command::CapUses`), prolonged keys (`ProlongKey`) |
+/// | 23 | 24ce4933, 07cd7533 | uses of models that a wrong clock dated (`Command::CapUses`), prolonged keys (`ProlongKey`) |
 pub const VERSION: u8 = 23;
 /// Version of 0.1.0. Every coordinator reads it, and nothing older is written.
 pub const FIRST_RELEASED: u8 = 12;
