@@ -206,7 +206,11 @@ impl History {
             self.shared().filter(|other| *other != i && self.is_loaded(*other, model)).collect();
         let is_in_use = replica.request_s.is_some_and(|at_s| self.world.now_s < at_s + IN_USE_S);
         let is_left_by_people = replica.line_s.is_some() || self.idle_s(i, model) >= QUARTER_HOUR_S;
-        let has_free_other = others.iter().any(|other| !self.replicas[&(*other, model)].is_crowded);
+        // A queue beside an idle rented Mac shows that people do not use that Mac.
+        let (crowded, free): (Vec<usize>, Vec<usize>) =
+            others.iter().partition(|other| self.replicas[&(**other, model)].is_crowded);
+        let has_free_other =
+            crowded.is_empty() || free.iter().any(|other| self.world.state.nodes[&node(*other)].role == Rack);
 
         !self.world.state.placement.policy(&name(model)).keeps_on(node(i))
             && !is_in_use
