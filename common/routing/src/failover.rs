@@ -169,7 +169,7 @@ impl<P: Copy + Eq> FailoverStream<P> {
         self.is_behind_model
     }
 
-    /// Whether it has left the current target before, and no other one took it. Leaving again would only use up its moves.
+    /// Whether the answer has left its current target before. Leaving again would only use up its moves.
     pub fn has_returned(&self) -> bool {
         self.failed.contains(&self.target)
     }

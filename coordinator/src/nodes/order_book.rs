@@ -34,7 +34,7 @@ pub(crate) enum Obstacle {
     Absence,
 }
 
-/// Who has asked for a copy outside the plan.
+/// The origin of a request for a copy outside the plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Requester {
     /// The owner of the node, whose copy runs on battery too.

@@ -105,7 +105,7 @@ async fn keep_loaded(admin: &AdminCaller, node: NodeId, model: &ModelName) -> bo
         return true;
     }
 
-    // The planner leaves out a model that nobody has requested, if it would shorten another one's context.
+    // The planner leaves out an unrequested model that would shorten another one's context.
     let load = Move { model: model.clone(), node, load: true, reason: "stored here and fits".into() };
     let step = PlanStep { parent: state.plan.id, moves: vec![load], welcome: Vec::new() };
     matches!(admin.backend.replica.write(Command::Replan { step, now_s: wall_s() }).await, Ok(Reply::Done))
