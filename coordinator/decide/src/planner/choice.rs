@@ -5,8 +5,9 @@ use std::cmp::Reverse;
 use pomona_common::{MachineRole, ModelRecord, NodeId};
 
 use crate::planner::Planning;
-use crate::planner::claims::{Claim, Reason, SHARED_REPLICAS, UNUSED_S, Want};
+use crate::planner::claims::{SHARED_REPLICAS, UNUSED_S};
 use crate::planner::obstacle::Obstacle;
+use crate::planner::order::{Claim, Reason, Want};
 use crate::planner::rejection::Rejected;
 use crate::planner::site::Site;
 

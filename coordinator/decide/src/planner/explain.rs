@@ -5,8 +5,8 @@ use std::fmt;
 use pomona_common::{ModelName, NodeId};
 
 use crate::planner::Planning;
-use crate::planner::claims::{Claim, Reason, STORED};
 use crate::planner::inventory::Inventory;
+use crate::planner::order::{Claim, Reason, STORED};
 use crate::planner::rejection::Rejected;
 use crate::planner::score::Score;
 use crate::records::placement::ModelPolicy;

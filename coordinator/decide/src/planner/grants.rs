@@ -3,7 +3,7 @@
 use pomona_common::ModelRecord;
 
 use crate::planner::choice::Grant;
-use crate::planner::claims::{Reason, Want};
+use crate::planner::order::{Reason, Want};
 use crate::planner::site::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
 use crate::records::placement::Move;

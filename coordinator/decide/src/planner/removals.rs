@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 
 use crate::planner::Planning;
-use crate::planner::claims::Claim;
+use crate::planner::order::Claim;
 use crate::planner::rejection::Rejected;
 use crate::planner::site::Site;
 use crate::records::placement::{Availability, Keep, ModelPolicy, Replicas};

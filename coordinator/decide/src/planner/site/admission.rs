@@ -5,7 +5,7 @@ use pomona_common::{MachineRole, ModelRecord};
 
 use super::Site;
 use crate::copy_sources::CopyWait;
-use crate::planner::claims::{Claim, Reason, Want};
+use crate::planner::order::{Claim, Reason, Want};
 use crate::planner::rejection::Rejected;
 use crate::records::placement::{Availability, ModelPolicy, Replicas};
 
