@@ -86,7 +86,7 @@ fn long_real_engines_share_the_prefill_of_every_family() {
         ("lfm2_moe_q4", 3),
         ("ling3_q4", 3),
         ("nemotron_q4", 5),
-        ("qwen4_moe_q4", 5),
+        ("qwen4_moe_q4", 6),
     ] {
         assert_three_nodes_share(family, layers);
     }
