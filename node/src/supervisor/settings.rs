@@ -309,3 +309,32 @@ impl Settings {
         Some(self.tuning_permit.allows(&conditions, machine.read_at()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use pomona_cluster_config::Config;
+
+    use super::*;
+
+    #[test]
+    fn a_list_loses_its_background_share_only_while_its_mac_sheds_batch_work() {
+        let config = Config::load("", &BTreeMap::<String, String>::new()).unwrap();
+        let features = Features::new(&config, watch::channel(None).1);
+        let (coordinator, instructions) = watch::channel(Instructions::default());
+        let settings =
+            Settings::new(EngineKnobs::default(), SloSet::default(), true, false, features, instructions);
+
+        let keeps_share = |shed_level: ShedLevel| {
+            coordinator.send_modify(|now| now.shedding.shed_level = shed_level);
+            let mut list = Request { class: Class::Batch, ..Request::new("m".parse().unwrap()) };
+            list.hints.has_background_share = true;
+            settings.restrict(&mut list);
+            list.hints.has_background_share
+        };
+
+        let levels = [ShedLevel::Normal, ShedLevel::Hold, ShedLevel::Pause, ShedLevel::Normal];
+        assert_eq!(levels.map(keeps_share), [true, false, false, true]);
+    }
+}
