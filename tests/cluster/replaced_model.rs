@@ -51,6 +51,8 @@ pub(crate) fn returns_after_the_update(released: &Path) {
     let before = succeeded(&client.batch(&job));
     assert!(!has_ended(&client.wait_for(&job, |job| succeeded(job) > before)));
     assert_eq!(holders(&coordinator, chat), 0, "the job keeps its only Mac");
+    let (_, later_plan, _) = coordinator.pomona(&["plan", "show"]);
+    assert_eq!(later_plan.lines().next(), plan.lines().next(), "the update changes no plan");
 
     mini.stop();
     mini.install(programs());

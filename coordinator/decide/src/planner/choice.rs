@@ -90,6 +90,9 @@ impl<'a> Planning<'a> {
         }
 
         site.admits(want, &victims).map_err(Obstacle::Rejected)?;
+        if !victims.is_empty() && want.reason != Reason::Pin && self.loads_nowhere(want.model) {
+            return Err(Obstacle::HasFailed);
+        }
         if want.claim == Claim::JobShare && self.shortens_offered_context(site, want.model, &victims) {
             return Err(Obstacle::ShortensContext);
         }
@@ -173,6 +176,13 @@ impl<'a> Planning<'a> {
             && coordinators.len() <= 1
             && coordinators.values().all(|record| record.laptop);
         (is_laptop || !site.node.audience.is_team()) && !(is_lone && want.is_in_demand)
+    }
+
+    /// Whether a model has failed on two nodes and runs on none. Such a model would empty one node after another.
+    fn loads_nowhere(&self, model: &ModelRecord) -> bool {
+        let holders = || self.holders(&model.name);
+        holders().filter(|site| site.has_failed(model)).nth(1).is_some()
+            && !holders().any(|site| site.node.loaded.contains(&model.name))
     }
 
     fn may_start_copy(&self, model: &ModelRecord) -> bool {

@@ -11,6 +11,7 @@ use pomona_common::model_versions::TestLoad;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
+use crate::copy_sources::CopyWait;
 use crate::planner::inventory::NodeInventory;
 use crate::planner::offers::{Offers, offers};
 use crate::planner::rejection::Rejected;
@@ -216,9 +217,11 @@ impl<'a> Site<'a> {
         !self.awaits(model) || self.state.placement.policy(&model.name).copies_to(self.id)
     }
 
-    /// Whether an assigned model's weights have yet to arrive, and no connected node has them.
+    /// Whether an assigned model's weights have yet to arrive, and no connected node would send them.
     pub(crate) fn lacks_source(&self, model: &ModelRecord) -> bool {
-        self.awaits(model) && self.may_hold(model) == Err(Rejected::NotStored)
+        let is_pinned = || self.state.placement.policy(&model.name).pins.contains(&self.id);
+        let is_paused = || self.may_copy_now(model) == Err(CopyWait::SourceOnBattery) && !is_pinned();
+        self.awaits(model) && (self.may_hold(model) == Err(Rejected::NotStored) || is_paused())
     }
 
     pub(crate) fn reported_use(&self, model: &ModelName) -> Option<ModelUse> {

@@ -47,8 +47,11 @@ pub fn switch(
     let promised: Vec<_> = planning.places(&want).map(|site| site.id).collect();
     // Unless its promise is void, a parked request moves only to an idle node, or requests of one class would hop.
     let needs_idle = !planning.places(&want).all(|site| is_outranked(site, request.class));
+    // A job share beyond the policy's count would be removed at once.
+    let may_replace = want.claim != Claim::JobShare;
+    let is_switch = |grant: &Grant<'_>| may_replace && !grant.victims.is_empty();
     let grant = match planning.nearby(&want, needs_idle) {
-        Some(grant) if !grant.victims.is_empty() || !promised.is_empty() || planning.may_add(&want) => grant,
+        Some(grant) if is_switch(&grant) || !promised.is_empty() || planning.may_add(&want) => grant,
         None if promised.is_empty() => {
             // A job retries a refused line, so only other requests wait for more urgent ones.
             if !request.hints.is_job_line {
@@ -60,6 +63,7 @@ pub fn switch(
                 (None, None) => return planning.refusal(&want).map(Switch::Refused),
             }
         }
+        None if request.hints.is_job_line && !needs_idle => planning.distant(&want)?,
         Some(_) | None => return None,
     };
 
@@ -158,7 +162,9 @@ impl<'a> Planning<'a> {
     /// A shared machine that copies the weights, or else, for a job, a colleague's laptop that has them.
     fn distant(&self, want: &Want<'a>) -> Option<Grant<'a>> {
         let name = &want.model.name;
-        if self.holders(name).any(|site| site.serves(name) && may_answer(site, want)) || !self.may_add(want) {
+        let is_coming =
+            |site: &Site<'a>| site.serves(name) && site.awaits(want.model) && may_answer(site, want);
+        if self.holders(name).any(is_coming) || !self.may_add(want) {
             return None;
         }
 

@@ -172,7 +172,7 @@ impl Site<'_> {
     }
 
     /// Checks that an automatic copy would begin. One that waits would hold memory, and stand for a replica elsewhere.
-    fn may_copy_now(&self, model: &ModelRecord) -> Result<(), CopyWait> {
+    pub(super) fn may_copy_now(&self, model: &ModelRecord) -> Result<(), CopyWait> {
         if self.node.spares_battery(self.record.role) {
             return Err(CopyWait::OnBattery);
         }

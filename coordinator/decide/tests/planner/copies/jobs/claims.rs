@@ -1,5 +1,6 @@
 //! Which claims evict which, on minis with room for one model.
 
+use pomona_common::machine::conditions::Supply;
 use pomona_decide::planner::{awaits_turn, has_other_place};
 
 use super::sharing::{OTHER_JOB, minis};
@@ -252,6 +253,65 @@ fn lines_that_are_set_aside_evict_only_a_model_that_nobody_needs() {
     }
 }
 
+#[test]
+fn lines_that_are_set_aside_get_no_replica_beyond_the_count() {
+    for (count, is_granted) in [(1, false), (2, true)] {
+        let mut world = unused_minis(2);
+        world.policy(JOB, counted(1));
+        world.start_job_of(JOB_ID, Some(JOB), 103);
+        world.settle();
+        world.run_lines(JOB);
+        let mut long = line(JOB);
+        long.hints.only_nodes = vec![node(1 - world.holders(JOB)[0])];
+
+        world.policy(JOB, counted(count));
+
+        assert_eq!(world.ask(&long), is_granted);
+        assert!(!world.step(), "the planner agrees");
+    }
+}
+
+#[test]
+fn a_model_that_fails_to_load_empties_two_macs_at_most() {
+    for (broken_macs, emptied) in [(1, 2), (4, 2)] {
+        let mut world = unused_minis(4);
+        world.policy(OTHER, counted(1));
+
+        for _ in 0..10 {
+            world.step();
+            world.obey();
+            for i in world.holders(OTHER).into_iter().filter(|i| *i < broken_macs) {
+                world.node(i).loaded.clear();
+                world.node(i).failed = [name(OTHER)].into();
+                world.node(i).failed_loads = [name(OTHER)].into();
+            }
+        }
+
+        assert!(world.holders(CHAT).len() >= 4 - emptied, "{broken_macs}: {:?}", world.state.plan);
+        let is_loaded = world.inventory.values().any(|mini| mini.loaded.contains(&name(OTHER)));
+        assert_eq!(is_loaded, broken_macs == 1);
+    }
+}
+
+#[test]
+fn a_job_whose_promised_mac_people_have_taken_is_copied_to_another() {
+    for (user, is_copied) in [(Class::Interactive, true), (Class::Batch, false)] {
+        let mut world = World::new(&[18; 3]);
+        world.state.catalogue.get_mut(&name(JOB)).unwrap().digests.weights = "new".into();
+        world.join(0, (Rack, 32, 500, &[CHAT, JOB]));
+        world.settle();
+        world.start_job_of(JOB_ID, Some(JOB), 103);
+        assert!(world.ask(&line(JOB)));
+        world.join(1, (Rack, 32, 500, &[]));
+        world.set_user(0, CHAT, user);
+
+        assert_eq!(world.ask(&line(JOB)), is_copied);
+
+        assert_eq!(world.holders(JOB), [usize::from(is_copied)]);
+        assert!(!world.ask(&line(JOB)));
+    }
+}
+
 /// The only mini is copying a job's model from a laptop, in place of the chat model.
 fn copying_for_a_job() -> World {
     let mut world = cluster(&[18, 18], &[]);
@@ -284,6 +344,21 @@ fn a_copy_without_a_source_leaves_its_memory_to_another_job_and_a_moving_one_doe
 
         world.start_job_of(BatchId::from_bits(9), Some(CHAT), 103);
         assert_eq!(world.ask(&line(CHAT)), is_source_away);
+
+        assert!(!world.step() && !world.ask(&line(JOB)), "the first job does not take the memory back");
+    }
+}
+
+#[test]
+fn a_copy_from_a_laptop_on_battery_leaves_its_memory_only_if_it_has_to_wait() {
+    for is_far in [false, true] {
+        let mut world = copying_for_a_job();
+        world.node(0).is_far = is_far;
+        world.node(1).supply = Some(Supply::Battery);
+        assert!(!world.step(), "an unused model does not end the wait");
+
+        world.start_job_of(BatchId::from_bits(9), Some(CHAT), 103);
+        assert_eq!(world.ask(&line(CHAT)), is_far);
 
         assert!(!world.step() && !world.ask(&line(JOB)), "the first job does not take the memory back");
     }
