@@ -177,6 +177,22 @@ fn a_companys_model_is_named_to_no_other_hub() {
 }
 
 #[test]
+fn a_rented_mac_downloads_a_new_model_only_from_the_operators_hub() {
+    for has_same_hub in [false, true] {
+        let (company, other) = (public_hub(), public_hub());
+        let mut office = machine(&company.url);
+        office.start_up("echo");
+        eventually("it leads", SOON, || leads(&office));
+
+        let _rented =
+            pull_to(&office, "rented", "rented", if has_same_hub { &company.url } else { &other.url });
+
+        assert_eq!(other.requests(), "");
+        assert_eq!(record(&office).is_none(), has_same_hub, "only a copy needs the model here");
+    }
+}
+
+#[test]
 fn an_old_model_is_copied_until_a_second_pull_records_its_hub() {
     let hub = public_hub();
     let office = office(&hub);

@@ -17,7 +17,7 @@ use url::Url;
 use super::checksum::{self, Checksum};
 use super::download::{Downloads, Opened, RemoteFile, header};
 use super::gguf_choice::is_gguf;
-use super::source::{HubSource, is_path};
+use super::source::{HubSource, is_path, url_at};
 use super::{
     PullError, Retries, adapter, is_plain, is_safetensors, json, stored_name, tower, without_secrets,
 };
@@ -204,6 +204,12 @@ impl Hub {
     pub(crate) fn may_be_asked_for(&self, origin: &HubOrigin) -> bool {
         let source = origin.endpoint.as_deref();
         source.is_some_and(|source| source == PUBLIC_HUB || source == self.recorded_endpoint())
+    }
+
+    /// A model's name in a form that a machine with another hub refuses. `None` for a URL, and at the public hub.
+    pub fn own_url(&self, source: &str) -> Option<String> {
+        let is_own_name = self.endpoint != PUBLIC_HUB && !HubSource::is_url(source);
+        is_own_name.then(|| url_at(&self.recorded_endpoint(), source.trim()))
     }
 
     /// Opens a file for reading from an offset, and gives up soon.

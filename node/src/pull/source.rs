@@ -11,6 +11,8 @@ const HOSTS: [&str; 4] = ["huggingface.co", "www.huggingface.co", "hf.co", "www.
 const DEFAULT_REVISION: &str = "main";
 /// The scheme of the hub's file system, whose paths follow the name at once.
 const FILE_SYSTEM: &str = "hf://";
+/// Released nodes refuse another hub's URL with these words too.
+const OTHER_HUB: &str = "is not a URL of the configured hub";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubSource {
@@ -44,8 +46,7 @@ impl HubSource {
         let parsed = if Self::is_url(text) {
             let path = path_at_hub(text, endpoint).ok_or_else(|| {
                 format!(
-                    "`{}` is not a URL of the configured hub: set HF_ENDPOINT to a mirror, or download the \
-                         file and pull that",
+                    "`{}` {OTHER_HUB}: set HF_ENDPOINT to a mirror, or download the file and pull that",
                     shown()
                 )
             })?;
@@ -59,6 +60,11 @@ impl HubSource {
                 if Self::is_url(text) { shown() } else { text.to_owned() }
             )
         })
+    }
+
+    /// Whether a node has refused a source because its own hub is another.
+    pub fn means_other_hub(refusal: &str) -> bool {
+        refusal.contains(OTHER_HUB)
     }
 
     fn from_name(text: &str) -> Option<Self> {
@@ -135,6 +141,13 @@ impl HubSource {
         };
         name.parse().ok()
     }
+}
+
+/// Writes `OWNER/MODEL[@REVISION][:QUANTISATION]` as a URL of a hub.
+pub(super) fn url_at(endpoint: &str, name: &str) -> String {
+    let (name, tag) = name.split_at(name.find(':').unwrap_or(name.len()));
+    let (repository, revision) = name.split_once('@').unwrap_or((name, DEFAULT_REVISION));
+    format!("{endpoint}/{repository}{tag}/tree/{}", revision.replace('/', "%2F"))
 }
 
 /// The folder of the model that a linked file or folder belongs to; empty for the top one.
@@ -230,6 +243,18 @@ mod tests {
         ] {
             let refusal = HubSource::parse(text, MIRROR).unwrap_err();
             assert!(refusal.contains(hint), "{text}: {refusal}");
+        }
+    }
+
+    #[test]
+    fn a_name_as_a_url_means_the_same_at_its_hub_and_nothing_at_another() {
+        let hub = "https://hub.example:8443/models";
+        for name in ["o/m", "o/m:Q4_K_M", "o/m@v2", "o/m@refs/pr/1:m.gguf"] {
+            let url = url_at(hub, name);
+
+            assert_eq!(HubSource::parse(&url, hub).unwrap(), HubSource::parse(name, hub).unwrap());
+            let refusal = HubSource::parse(&url, "https://huggingface.co").unwrap_err();
+            assert!(HubSource::means_other_hub(&refusal), "{refusal}");
         }
     }
 }

@@ -118,7 +118,11 @@ impl Fetch<'_> {
             tracing::info!(model = %self.record.name, "the model is not known to be of this machine's hub, so the cluster sends it");
             // The coordinator would spare no laptop while it expects the hub to send.
             (self.observer)(FetchEvent::HubEnded { has_failed: true });
-            return from_nodes.await;
+            let fault = from_nodes.await?;
+            if fault.is_none() {
+                (self.observer)(FetchEvent::HubEnded { has_failed: false });
+            }
+            return Ok(fault);
         }
 
         assembly.announce(CopySource::Hub);

@@ -196,6 +196,14 @@ mod tests {
 
     const WEIGHTS: &str = "weights";
 
+    #[test]
+    fn only_a_refused_login_ends_the_requests() {
+        for (problem, delay) in [("proxy server responded 407", Duration::MAX), ("timeout", RETRY_DELAY)] {
+            let error = PullError::Unreachable { server: "hub".into(), problem: problem.into(), advice: "" };
+            assert_eq!(Pause::after_request(&error).delay, delay);
+        }
+    }
+
     /// Runs a download twice, at a hub that gives `answer` to its first `count` requests, and then serves the file.
     /// Returns the first run's pause in seconds, and whether the file has arrived.
     async fn after(count: usize, answer: (&'static str, &'static str)) -> (Option<u64>, bool) {

@@ -8,12 +8,11 @@ use parking_lot::Mutex;
 use pomona_admin::ErrorCode;
 use pomona_admin::models::{self as api, NodeProgress, Pull, PullRequest, RemovalScope, Stage};
 use pomona_cluster_config::Config;
-use pomona_common::protocol::store::HubToken;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_node::pull::{Hit, Progress, PullError};
 use serde_json::json;
 
-use super::remote::wait_for_catalogue;
+use super::remote::{has_other_hub, wait_for_catalogue, with_download};
 use super::{hub, puller};
 use crate::client::admin;
 use crate::client::pulls::follow_pull;
@@ -41,7 +40,6 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
     let Some(node) = other_destination(config, model)? else {
         return store_here(config, model).map(drop);
     };
-    let hub = hub();
     let copy = PullRequest {
         model: model.clone(),
         source: None,
@@ -50,11 +48,7 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
         pools: Vec::new(),
         dry_run: false,
     };
-    let download = PullRequest {
-        source: Some(model.to_string()),
-        token: hub.token.map(|secret| HubToken { endpoint: hub.endpoint, secret }),
-        ..copy.clone()
-    };
+    let download = with_download(config, &copy, model.as_str());
     // The lock keeps a cancellation from overtaking the start.
     let mut stopped_on = downloader.lock();
     let started = admin::call(config, &api::PULL, [], &download);
@@ -75,7 +69,7 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
             None => return Err(error),
         },
     }
-    // That node is too old to download or has no way to the hub, so it copies the model from here.
+    // That node is too old to download or has no way to this hub, so it copies the model from here.
     wait_for_catalogue(config, &store_here(config, model)?)?;
     let pull = admin::call(config, &api::PULL, [], &copy)
         .with_context(|| format!("{model} is stored on this machine, but not copied to {node}"))?;
@@ -89,7 +83,7 @@ fn detour(refusal: &anyhow::Error) -> Option<Detour> {
         return Some(Detour::StoreHere);
     }
     let is_too_old = code == ErrorCode::Conflict && refusal.to_string().contains(api::TOO_OLD_TO_DOWNLOAD);
-    is_too_old.then_some(Detour::CopyFromHere)
+    (is_too_old || has_other_hub(refusal)).then_some(Detour::CopyFromHere)
 }
 
 /// Ends this process with its input. A line before that is a cancellation; without one the server has ended, and

@@ -6,6 +6,7 @@ use pomona_admin::models::{self as api, NodeProblem, NodeProgress, Pull, PullReq
 use pomona_cluster_config::Config;
 use pomona_common::protocol::store::HubToken;
 use pomona_common::{MachineRole, ModelName, ModelRecord};
+use pomona_node::pull::HubSource;
 use serde_json::{Value, json};
 
 use super::{CATALOGUE_TIMEOUT, Source, hub};
@@ -25,7 +26,7 @@ pub(super) fn pull(
 ) -> anyhow::Result<()> {
     let source = Source::of(&arguments.source)?;
     let is_pool = |role: &MachineRole| arguments.pools.contains(&role.to_string());
-    let mut request = PullRequest {
+    let copy = PullRequest {
         model: source.name(&arguments.source, arguments.name.as_deref())?,
         source: None,
         token: None,
@@ -33,18 +34,23 @@ pub(super) fn pull(
         pools: MachineRole::ALL.into_iter().filter(is_pool).collect(),
         dry_run: false,
     };
-    let is_import = !matches!(source, Source::Hub(_));
-    if is_import {
+    let is_from_hub = matches!(source, Source::Hub(_));
+    let request = if is_from_hub && arguments.source.contains('/') {
+        with_download(config, &copy, &arguments.source)
+    } else {
+        copy.clone()
+    };
+
+    let started = is_from_hub.then(|| start(config, &request));
+    let started = started.filter(|outcome| !outcome.as_ref().is_err_and(has_other_hub));
+    let is_import = started.is_none();
+    let pull = started.unwrap_or_else(|| {
         // An import may take minutes, and a misspelt node must leave nothing behind.
-        start(config, &PullRequest { dry_run: true, ..request.clone() })?;
-        let record = source.store(config, &request.model, progress)?;
-        wait_for_catalogue(config, &record)?;
-    } else if arguments.source.contains('/') {
-        let hub = hub();
-        request.source = Some(arguments.source.clone());
-        request.token = hub.token.map(|secret| HubToken { endpoint: hub.endpoint, secret });
-    }
-    let pull = start(config, &request)?;
+        start(config, &PullRequest { dry_run: true, ..copy.clone() })?;
+        wait_for_catalogue(config, &source.store(config, &copy.model, progress)?)?;
+        start(config, &copy)
+    })?;
+
     let model = &pull.model;
     for skipped in &pull.skipped {
         tables::inform(&format!("{} is left out: {}", skipped.node, skipped.reason));
@@ -64,12 +70,33 @@ pub(super) fn pull(
     })?;
     ensure!(!nodes.is_empty(), "{model} did not arrive: the node has left the cluster");
     let has_failed_download = nodes.iter().any(|node| matches!(node.stage, Stage::Failed { .. }));
-    if has_failed_download && request.token.is_some() {
+    if has_failed_download && !is_import && request.token.is_some() {
         tables::inform(
             "Rented machines never get your hub token. Pull a gated model to your own machine first; they copy it from there.",
         );
     }
     report(model, None, &pull.skipped, &nodes, json)
+}
+
+/// Lets a target download the model. A rented Mac gets a URL of this machine's hub, so that it names a company's model
+/// to no other hub.
+pub(super) fn with_download(config: &Config, copy: &PullRequest, source: &str) -> PullRequest {
+    let may_be_rented = || {
+        let targets = start(config, &PullRequest { dry_run: true, ..copy.clone() });
+        targets.ok().is_none_or(|pull| is_for_rented(config, &pull))
+    };
+
+    let hub = hub();
+    let url = hub.own_url(source).filter(|_| may_be_rented());
+    PullRequest {
+        source: Some(url.unwrap_or_else(|| source.to_owned())),
+        token: hub.token.map(|secret| HubToken { endpoint: hub.endpoint, secret }),
+        ..copy.clone()
+    }
+}
+
+pub(super) fn has_other_hub(refusal: &anyhow::Error) -> bool {
+    HubSource::means_other_hub(&refusal.to_string())
 }
 
 fn is_for_rented(config: &Config, pull: &Pull) -> bool {
