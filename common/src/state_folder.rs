@@ -26,6 +26,7 @@ pub mod node_entry {
     pub const KV_CACHE: &str = "kv-cache";
     pub const MEMBERSHIP: &str = "membership";
     pub const MODELS: &str = "models";
+    pub const RENTED_MARKER: &str = "rented";
     pub const TLS_RECORD: &str = "listen-tls";
 }
 

@@ -182,13 +182,14 @@ fn nothing_is_pulled_beneath_an_unmounted_encrypted_volume() {
     let mut site = Site::new(files());
     let node = tempfile::tempdir().unwrap();
     site.models = tempfile::tempdir_in(&node).unwrap();
-    let image = node.path().join("models.sparsebundle");
+    let rented_marker = node.path().join("rented");
 
-    fs::create_dir(&image).unwrap();
+    fs::create_dir(node.path().join("models.sparsebundle")).unwrap();
+    fs::write(&rented_marker, "").unwrap();
     assert!(site.refusal("").contains("not mounted"));
     assert_eq!(site.folders(), 0);
 
-    fs::remove_dir(&image).unwrap();
+    fs::remove_file(&rented_marker).unwrap();
     site.pull("").unwrap();
 }
 

@@ -118,3 +118,21 @@ async fn unauthorised_peers_and_mismatched_content_are_rejected() {
         "{refused:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_copied_beneath_an_unmounted_volume() {
+    let (cluster, node) = (Cluster::new(), tempfile::tempdir().unwrap());
+    let (from, to) = (cluster.site(1), cluster.site(2));
+    let record = big_model(&from, MIB);
+    from.has_scanned().await;
+    for name in ["models", "models.sparsebundle", "rented"] {
+        std::fs::create_dir(node.path().join(name)).unwrap();
+    }
+
+    let (models, sources) = (node.path().join("models"), WeightSources::Nodes(vec![from.address]));
+    let pace = TransferThrottle::new(|| false);
+    let outcome = fetch(&models, &record, &sources, &cluster.identity(to.id), &pace, |_, _| ()).await;
+
+    assert!(matches!(outcome, Err(FetchError::Unmounted)), "{outcome:?}");
+    assert_eq!(std::fs::read_dir(models).unwrap().count(), 0);
+}

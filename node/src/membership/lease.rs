@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_common::durable;
-use pomona_common::state_folder::node_entry::{MEMBERSHIP, MODELS};
+use pomona_common::state_folder::node_entry::{MEMBERSHIP, MODELS, RENTED_MARKER};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -32,8 +32,6 @@ const WRITE_SETTLE_TIME: Duration = Duration::from_millis(500);
 const DELETION_MARKER: &str = "evicting";
 /// File with the end of the lease, in seconds since 1970, and the log index that it is from.
 const LEASE_END_FILE: &str = "lease";
-/// Marks the machine as rented.
-const RENTED_MARKER: &str = "rented";
 /// Folders that may be symbolic links to a user's disk: the models, and their name while they are moved into an
 /// encrypted volume.
 const LINKABLE_FOLDERS: [&str; 2] = [MODELS, vault::CLEAR];

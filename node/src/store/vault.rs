@@ -308,9 +308,10 @@ fn attach_at(program: &Path, image: &Path, folder: &Path, passphrase: &str) -> i
 }
 
 /// Whether the models folder has an encrypted volume that is not mounted, so that weights would lie in the clear. Any
-/// process can ask, also before a coordinator has sent the key.
+/// process can ask, also before a coordinator has sent the key. A Mac that is no longer rented may still have an image.
 pub(crate) fn is_unmounted(models: &Path) -> bool {
-    models.with_file_name(IMAGE).exists() && !is_mounted(models)
+    [IMAGE, node_entry::RENTED_MARKER].into_iter().all(|name| models.with_file_name(name).exists())
+        && !is_mounted(models)
 }
 
 /// Whether a volume is mounted there. A link to another disk is no mount: that disk belongs to the user.
