@@ -96,6 +96,11 @@ fn installed_authorities_count_unless_cacert_names_one(home: &Path, origin: &str
     let roots = read(plan["command"]["variables"]["NODE_EXTRA_CA_CERTS"].as_str().unwrap());
     assert!(roots.starts_with(&read("pomona.crt")) && roots.ends_with(other), "{roots}");
     assert_eq!(read("other.crt"), other);
+
+    assert!(run("NODE_EXTRA_CA_CERTS=missing.crt", launch).0);
+    let plan: Value = serde_json::from_str(&read("plan")).unwrap();
+    let roots = read(plan["command"]["variables"]["NODE_EXTRA_CA_CERTS"].as_str().unwrap());
+    assert_eq!(roots, read("pomona.crt"));
 }
 
 #[test]

@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 use crate::host::part::Part;
 
 /// Variables of other programs that say how to reach the hub and clouds.
-const NETWORK_VARIABLES: [&str; 6] =
-    ["HF_ENDPOINT", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy", CA_FILE];
+const NETWORK_VARIABLES: [&str; 7] =
+    ["HF_ENDPOINT", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy", CA_FILE, CA_FOLDERS];
 const CA_FILE: &str = "SSL_CERT_FILE";
+const CA_FOLDERS: &str = "SSL_CERT_DIR";
 /// Prefixes of the variables of MLX and of Apple's GPU driver. The engine inherits them from its node.
 const ENGINE_PREFIXES: [&str; 2] = ["MLX_", "AGX_"];
 /// Words in the names of credentials. Other programs use those prefixes too, as in `MLX_API_KEY`.
@@ -127,8 +128,12 @@ pub(crate) fn network_variables(
         let Some(mut value) = environment.get(name) else {
             continue;
         };
+        let absolute_text = |path: &str| absolute(Path::new(path)).to_string_lossy().into_owned();
         if name == CA_FILE {
-            value = absolute(Path::new(&value)).to_string_lossy().into_owned();
+            value = absolute_text(&value);
+        } else if name == CA_FOLDERS {
+            let folders = value.split(':').filter(|folder| !folder.is_empty());
+            value = folders.map(absolute_text).collect::<Vec<_>>().join(":");
         } else if value.contains('@') {
             secret.push(name);
             continue;
@@ -230,6 +235,7 @@ mod tests {
             ("HF_ENDPOINT", "https://mirror.example"),
             ("NO_PROXY", ""),
             ("SSL_CERT_FILE", "/opt/homebrew/etc/openssl@3/cert.pem"),
+            ("SSL_CERT_DIR", "/opt/homebrew/etc/openssl@3/certs:/opt/ca"),
         ];
         let mut shell =
             variables(&[("HTTPS_PROXY", "http://ada:pw@proxy.example:3128"), ("HF_TOKEN", "hf_a")]);

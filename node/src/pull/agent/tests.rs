@@ -142,3 +142,12 @@ fn a_proxy_gets_a_wrong_password_once_and_is_asked_again_after_other_refusals() 
         assert_eq!(proxy.heads().len(), requests, "{variable} {answer}");
     }
 }
+
+#[test]
+fn pulls_trust_the_usual_roots() {
+    let agent = agent(&[]);
+    let RootCerts::Specific(roots) = agent.tls.root_certs() else {
+        panic!("only the built-in roots count");
+    };
+    assert_eq!(roots.len(), trusted_roots().len());
+}
