@@ -480,6 +480,22 @@ fn refusal(at: &Machine, arguments: &[&str]) -> String {
 }
 
 #[test]
+fn a_scrapers_key_is_named_before_its_end() {
+    let mut office = Machine::with_clocks();
+    office.configure("[security]\nmetrics_keys = [\"scraper\"]");
+    office.start_coordinator();
+    eventually("it leads", SOON, || crate::coordinators::leads(&office));
+    for name in ["scraper", "unused"] {
+        create_key(&office, name, &["--days", "10"]);
+    }
+
+    office.sleep(4 * 86_400);
+
+    eventually("one key is named", SOON, || expiries(&office).len() == 1);
+    assert!(expiries(&office)[0].0.contains("key scraper"));
+}
+
+#[test]
 fn keys_and_approvals_in_use_are_named_until_they_are_prolonged() {
     const DAY_S: u64 = 86_400;
     let cloud = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -55,12 +55,12 @@ pub(crate) struct TeamListener {
     listening: Listening,
     pub(crate) tls: TlsConfig,
     /// A new coordinator would lack this setting, and show its metrics to more keys.
-    restricts_metrics: bool,
+    pub(crate) metrics_keys: Option<Vec<String>>,
 }
 
 impl TeamListener {
     pub(crate) fn new(config: &Config, listening: Listening) -> Self {
-        Self { listening, tls: config.tls.clone(), restricts_metrics: config.metrics_keys.is_some() }
+        Self { listening, tls: config.tls.clone(), metrics_keys: config.metrics_keys.clone() }
     }
 
     pub(crate) async fn offer(&self) -> Result<EndpointOffer, tokio::task::JoinError> {
@@ -82,7 +82,7 @@ impl TeamListener {
             trust,
             is_passed_on: served.0.ip().is_unspecified()
                 && trust == Trust::ClusterRoot
-                && !self.restricts_metrics,
+                && self.metrics_keys.is_none(),
             notes,
         })
     }

@@ -32,7 +32,10 @@ pub(super) async fn find(
 
     let mut endings = of_keys(state, now_s);
     if endings.iter().any(|ending| !ending.is_in_use(&BTreeSet::new())) {
-        let used = used_keys(admin, uses, now_s).await;
+        // A scraper leaves no usage record.
+        let scrapers = admin.team_listener.metrics_keys.iter().flatten();
+        let mut used = used_keys(admin, uses, now_s).await;
+        used.extend(scrapers.filter_map(|name| state.keys.find(name)));
         endings.retain(|ending| ending.is_in_use(&used));
     }
 
