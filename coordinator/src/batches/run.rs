@@ -95,7 +95,8 @@ async fn lead(context: Arc<Context>) {
         let state = changes.borrow_and_update().clone();
         let is_waiting = |job: &JobRecord| waits.get(job.number).is_some();
         let is_running = |id: BatchId| running.contains_key(&id);
-        let starting = schedule::jobs_to_start(&state.batches, is_running, is_waiting, settled_s());
+        let starting =
+            schedule::jobs_to_start(&state.batches, is_running, is_waiting, context::window_now_s());
         let mut unfinished = Vec::new();
         for (id, job) in state.batches.jobs.iter().filter(|(_, job)| !job.status.has_ended()) {
             unfinished.push(job.number);

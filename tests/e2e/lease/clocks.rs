@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use pomona_tests::batches::{Client, create_key};
-use pomona_tests::{Machine, SOON, eventually};
+use pomona_tests::batches::{CHAT, Client, create_key, has_ended, input};
+use pomona_tests::{Machine, SOON, eventually, greedy};
 use serde_json::{Value, json};
 
 use super::{holds, left, names, rented};
@@ -107,6 +107,29 @@ fn a_boot_in_the_past_is_named_and_its_correction_deletes_no_file() {
 
     coordinator.set_clocks(31 * DAY_S as u64, 0);
     assert!(!has_file());
+}
+
+#[test]
+fn a_corrected_clock_ends_no_job_before_its_window() {
+    let mut mac = Machine::with_clocks();
+    mac.pull_model();
+    mac.start_up("echo:1");
+    let client = Client { port: mac.coordinator, key: "" };
+    client.wait_ready();
+    eventually("it answers", SOON, || client.call("POST", CHAT, &greedy("Hi", 1)).0 == 200);
+    mac.set_clocks(0, -40 * DAY_S);
+    eventually("the jump is named", SOON, || all_say(&mac, "jumped 40 days back"));
+    mac.set_clocks(HOLD_S, -40 * DAY_S);
+    let job = client.submit(&input((0..5000).map(|line| greedy(&format!("Q{line}"), 8000))));
+
+    for slept_s in [HOLD_S, 2 * HOLD_S] {
+        mac.set_clocks(slept_s, 0);
+        std::thread::sleep(ROUNDS);
+    }
+    assert!(!has_ended(&client.batch(&job)));
+
+    mac.set_clocks(8 * DAY_S as u64, 0);
+    assert_eq!(client.wait_for(&job, has_ended)["status"], "expired");
 }
 
 #[test]

@@ -178,3 +178,8 @@ impl Context {
         Ok(result.await??)
     }
 }
+
+/// The time that jobs' windows end by. A clock that was set back may have dated a window that has just begun.
+pub(super) fn window_now_s() -> u64 {
+    pomona_clocks::uncorrected_s(pomona_clocks::settled_s(), pomona_common::limits::JOB_WINDOW)
+}

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_clocks::settled_s;
 use pomona_common::{BatchId, limits};
 use pomona_decide::{JobError, JobOutcome, JobRecord};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::context::{Context, RunError};
+use super::context::{Context, RunError, window_now_s};
 use super::lines::Lines;
 use super::recorder::Recorder;
 use super::schedule::{due_outcome, job_error, outcome_without_results};
@@ -31,7 +30,7 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         if let Some(failure) = lasting_failure(&error)
             // A laptop may wake long after the job's expiry, and meet one passing error.
             && (job.segments.is_empty() || failing_since.get_or_insert_with(Instant::now).elapsed() >= MAX_PAUSE)
-            && let Some(outcome) = outcome_without_results(&job, failure, settled_s())
+            && let Some(outcome) = outcome_without_results(&job, failure, window_now_s())
             && results::end(&context, (id, &job), outcome, [None, None]).await.is_ok()
         {
             return;
@@ -44,9 +43,9 @@ pub(super) async fn run(context: Arc<Context>, id: BatchId) {
         let reason = format!("it is paused: {error}");
         context.backend.job_waits.set(job.number, Some(reason));
         // A cancellation or the expiry ends the pause.
-        let due = due_outcome(&job, settled_s());
+        let due = due_outcome(&job, window_now_s());
         let changed = async {
-            while context.job(id).is_some_and(|job| due_outcome(&job, settled_s()) == due) {
+            while context.job(id).is_some_and(|job| due_outcome(&job, window_now_s()) == due) {
                 sleep(INITIAL_PAUSE).await;
             }
         };
@@ -70,7 +69,7 @@ async fn recover(
             let since = earlier.map_or_else(Instant::now, |(_, since)| since);
             *unavailable_since = Some((job.sealed, since));
             // Results that cannot be computed again are worth a longer wait.
-            let may_run = job.times.cancelling_s.is_none() && settled_s() < job.spec.expires_s;
+            let may_run = job.times.cancelling_s.is_none() && window_now_s() < job.spec.expires_s;
             if !may_run || since.elapsed() < limits::BLOB_HOLDER_ABSENCE {
                 return Err(error);
             }
@@ -98,7 +97,7 @@ async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
         return Ok(());
     };
     let mut recorder = Recorder::new(context, id, &job)?;
-    let failure = match due_outcome(&job, settled_s()) {
+    let failure = match due_outcome(&job, window_now_s()) {
         Some(_) => None,
         None => match Lines::load(context, id, &job).await {
             Err(RunError::Blob(BlobError::Lost)) => {
@@ -111,7 +110,7 @@ async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
         },
     };
     let job = recorder.close().await?;
-    let outcome = failure.or_else(|| due_outcome(&job, settled_s()));
+    let outcome = failure.or_else(|| due_outcome(&job, window_now_s()));
     results::finish(context, (id, &job), outcome.ok_or(RunError::Outdated)?).await
 }
 

@@ -17,7 +17,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
 use super::attempt::run_line;
-use super::context::{Context, RunError};
+use super::context::{Context, RunError, window_now_s};
 use super::gpu_waits::{GpuWaits, LineRefusal};
 use super::members::Room;
 use super::queue::{Line, Queue};
@@ -156,7 +156,8 @@ impl Lines {
     fn should_stop(&self) -> bool {
         let state = self.context.replica().known();
         let job = state.batches.jobs.get(&self.id);
-        let is_due = job.is_none_or(|job| job.status.has_ended() || due_outcome(job, settled_s()).is_some());
+        let is_due =
+            job.is_none_or(|job| job.status.has_ended() || due_outcome(job, window_now_s()).is_some());
         let is_done = self.queue.is_empty() && self.gpu_waits.is_empty() && self.running.is_empty();
         is_due || self.failure.is_some() || is_done
     }
