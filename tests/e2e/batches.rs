@@ -146,3 +146,24 @@ fn limit_holds_a_job_back(machine: &Machine, line_tokens: u64) {
     assert!(tokens_of(&output) <= limit, "{batch}");
     assert_billed_once(machine, "limited", &output);
 }
+
+#[test]
+fn only_records_that_a_full_ledger_refuses_count_as_lost() {
+    let machine = start(Machine::empty());
+    let client = Client { port: machine.coordinator, key: "none" };
+    let lost_after_a_job = || {
+        client.wait_for(&client.submit(&input((0..3).map(chat))), has_ended);
+        let (_, metrics) = pomona_tests::get_from(machine.coordinator, "/metrics");
+        let lost = metrics.lines().find_map(|line| line.strip_prefix("pomona_usage_records_lost_total "));
+        lost.unwrap().to_owned()
+    };
+    assert_eq!(lost_after_a_job(), "0");
+
+    let today = pomona_ledger::Month::of(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs());
+    let last_month = pomona_ledger::Month::of(today.seconds().start - 1);
+    let folder = machine.path(&format!("coordinator/ledger/{last_month}"));
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::File::create(folder.join("00000001.jsonl")).unwrap().set_len(8 << 30).unwrap();
+
+    assert_eq!(lost_after_a_job(), "3");
+}

@@ -228,7 +228,8 @@ impl Ledger {
         (*self.level.lock() == Level::Filling).then_some(&self.folder)
     }
 
-    /// The number of records that came too late for their compacted months, since the last call. Reads no file.
+    /// The number of records that were refused for good since the last call, most of them too late for their compacted
+    /// months. Reads no file.
     pub fn take_late_count(&self) -> u64 {
         self.late_count.swap(0, Ordering::Relaxed)
     }
@@ -254,6 +255,11 @@ impl Ledger {
                 let _ = self.advance_endpoint(source.origin, page.cursor, false);
             }
             return Ok(());
+        }
+
+        // The endpoint is deleting records that this ledger refuses. Their number is unknown.
+        if page.follows_gap && !is_first_read && !self.check_room()? {
+            self.late_count.fetch_add(1, Ordering::Relaxed);
         }
 
         let records = valid_records(page.lines, source.knows_keys);

@@ -147,6 +147,47 @@ fn late_records_count_as_lost_and_those_that_are_read_again_do_not() {
 }
 
 #[test]
+fn a_jobs_records_are_late_only_for_a_compacted_month() {
+    let root = tempfile::tempdir().unwrap();
+    let ledger = numbered(root.path(), 1);
+    ledger.add_records(lines(DECEMBER_S, 0..1), None).unwrap();
+    compact_december(&ledger);
+
+    ledger.add_records([lines(DECEMBER_S, 1..3), lines(TODAY_S, 0..4)].concat(), None).unwrap();
+
+    assert_eq!((ledger.take_late_count(), december(&ledger).total.requests), (2, 1));
+}
+
+#[test]
+fn refused_records_are_lost_only_once_their_endpoint_deletes_them() {
+    let root = tempfile::tempdir().unwrap();
+    let (endpoint, mut ledger) = (root.path().join("usage"), numbered(root.path(), 1));
+    write(&endpoint, 9, &record(TODAY_S, 1));
+    gather(&ledger, &endpoint);
+    ledger.max_bytes = 100;
+    let source = Source { origin: Origin::Node(NODE), name: "mini".into(), knows_keys: true };
+
+    for follows_gap in [false, true] {
+        let page = Page { lines: lines(TODAY_S, 2..3), follows_gap, ..Page::default() };
+        assert!(ledger.add_usage(&source, page).is_err());
+        assert_eq!(ledger.take_late_count(), u64::from(follows_gap));
+    }
+}
+
+#[test]
+fn sums_that_cannot_be_written_delete_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let (ledger, obstacle) = (numbered(root.path(), 1), root.path().join("1/2026-12/sums"));
+    ledger.add_records(lines(DECEMBER_S, 0..3), None).unwrap();
+    fs::write(&obstacle, "").unwrap();
+
+    assert!(ledger.compact(Month::of(DECEMBER_S), Vec::new(), [].into(), TODAY_S).is_err());
+
+    fs::remove_file(obstacle).unwrap();
+    assert_eq!(single_requests(&ledger).requests.len(), 3);
+}
+
+#[test]
 fn damaged_sums_are_reported() {
     let root = tempfile::tempdir().unwrap();
     let ledger = numbered(root.path(), 1);
