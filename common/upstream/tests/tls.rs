@@ -170,15 +170,19 @@ async fn a_proxy_tunnels_to_a_cloud_whose_certificate_is_still_checked() {
 async fn an_installed_authority_counts() {
     // A process cannot safely change its own environment.
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tls/ca.pem");
-    if std::env::var_os("SSL_CERT_FILE").is_none_or(|set| set != file) {
+    if std::env::var_os("SSL_CERT_FILE").is_some_and(|set| set == file) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy =
+            Proxy { url: format!("http://{}", listener.local_addr().unwrap()), no_proxy: String::new() };
+        let asking = ask_through(proxy, "cloud.test", 443, None);
+
+        let (outcome, _) = tokio::join!(asking, tunnel(&listener, "200 OK"));
+        assert_eq!(outcome, Ok(Piece::Text("upon".into())));
+    } else {
         let mut again = std::process::Command::new(std::env::current_exe().unwrap());
         let output = again.arg("an_installed_authority_counts").env("SSL_CERT_FILE", file).output().unwrap();
-        let printed = String::from_utf8_lossy(&output.stdout);
-        return assert!(printed.contains(" 1 passed"), "{printed}");
-    }
 
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let proxy = Proxy { url: format!("http://{}", listener.local_addr().unwrap()), no_proxy: String::new() };
-    let (outcome, _) = tokio::join!(ask_through(proxy, "cloud.test", 443, None), tunnel(&listener, "200 OK"));
-    assert_eq!(outcome, Ok(Piece::Text("upon".into())));
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains(" 1 passed"), "{printed}");
+    }
 }

@@ -69,7 +69,7 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
             None => return Err(error),
         },
     }
-    // That node is too old to download or has no way to this hub, so it copies the model from here.
+    // The destination is too old to download or has no way to this hub, so it copies the model from here.
     wait_for_catalogue(config, &store_here(config, model)?)?;
     let pull = admin::call(config, &api::PULL, [], &copy)
         .with_context(|| format!("{model} is stored on this machine, but not copied to {node}"))?;

@@ -41,15 +41,17 @@ pub(super) fn pull(
         copy.clone()
     };
 
-    let started = is_from_hub.then(|| start(config, &request));
-    let started = started.filter(|outcome| !outcome.as_ref().is_err_and(has_other_hub));
-    let is_import = started.is_none();
-    let pull = started.unwrap_or_else(|| {
+    let copy_from_here = || {
         // An import may take minutes, and a misspelt node must leave nothing behind.
         start(config, &PullRequest { dry_run: true, ..copy.clone() })?;
         wait_for_catalogue(config, &source.store(config, &copy.model, progress)?)?;
         start(config, &copy)
-    })?;
+    };
+    let (pull, is_from_here) = match is_from_hub.then(|| start(config, &request)) {
+        Some(Err(refusal)) if has_other_hub(&refusal) => (copy_from_here()?, true),
+        Some(started) => (started?, false),
+        None => (copy_from_here()?, true),
+    };
 
     let model = &pull.model;
     for skipped in &pull.skipped {
@@ -59,7 +61,7 @@ pub(super) fn pull(
         Some(_) => format!(
             "The cluster downloads {model}. It continues after Ctrl-C, and the same command shows it again."
         ),
-        None if is_import => {
+        None if is_from_here => {
             format!("{model} is copied from this machine, which must stay awake. It continues after Ctrl-C.")
         }
         None => announce_copy(model, is_for_rented(config, &pull)),
@@ -70,7 +72,7 @@ pub(super) fn pull(
     })?;
     ensure!(!nodes.is_empty(), "{model} did not arrive: the node has left the cluster");
     let has_failed_download = nodes.iter().any(|node| matches!(node.stage, Stage::Failed { .. }));
-    if has_failed_download && !is_import && request.token.is_some() {
+    if has_failed_download && !is_from_here && request.token.is_some() {
         tables::inform(
             "Rented machines never get your hub token. Pull a gated model to your own machine first; they copy it from there.",
         );
