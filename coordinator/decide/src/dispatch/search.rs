@@ -22,9 +22,8 @@ pub struct Search<'a> {
 impl Search<'_> {
     /// The nodes to ask in turn, until one grants the request. Avoided ones come last.
     pub fn tries(self, mut candidates: Vec<Candidate>) -> Vec<Route> {
-        // A request that has failed once is no trial.
         for candidate in
-            candidates.iter_mut().filter(|c| c.health == Health::OnTrial && !self.avoid.is_empty())
+            candidates.iter_mut().filter(|c| c.health == Health::OnTrial && !self.may_be_trial(c.node))
         {
             candidate.health = Health::Unwell;
         }
@@ -35,6 +34,13 @@ impl Search<'_> {
         routes.extend(route(&avoided, self.request));
         routes.truncate(MAX_TRIES);
         routes
+    }
+
+    /// A request that has failed once is no trial. A node that wants a trial takes a person's request at its own
+    /// endpoint first, so a forwarded request has failed there, and the node's report of that may still be on its way.
+    fn may_be_trial(self, node: NodeId) -> bool {
+        let was_tried_there = self.ingress == Some(node) && self.request.class != Class::Batch;
+        self.avoid.is_empty() && !was_tried_there
     }
 
     /// Whether a node may pass the request on. At last it ends with a node's own error, or a job would retry it for ever.

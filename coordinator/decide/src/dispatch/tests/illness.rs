@@ -88,6 +88,13 @@ fn a_trial_is_one_new_request_that_the_nodes_kind_would_get_anyway() {
         ("slow", |scene| scene.ask_for_trial(SPARE, SLOW), SPARE),
         ("a trial runs", |scene| scene.send(SPARE, 1), RACK),
         ("the request has failed before", |scene| scene.avoid = vec![LAPTOP], RACK),
+        ("the node has passed it on", |scene| scene.ingress = Some(SPARE), RACK),
+        ("another node has passed it on", |scene| scene.ingress = Some(LAPTOP), SPARE),
+        (
+            "the node has forwarded batch work",
+            |scene| (scene.ingress, scene.request.class) = (Some(SPARE), Class::Batch),
+            SPARE,
+        ),
         ("an answer has begun", |scene| scene.request.resume = vec![1], RACK),
         (
             "slow, and a long prompt",
