@@ -11,7 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 from fleet import M4, Machine, minis, part_of_9b, started
 from fleet_loads import CHAT
 from node import Node, Product, RequestError
-from recovery import PACE, SAMPLES, add_two_coordinators, event_times, leader_of_three, stream_body
+from recovery import (
+    PACE,
+    SAMPLES,
+    add_two_coordinators,
+    event_times,
+    leader_of_three,
+    stream_body,
+)
 
 CRASH_ROUNDS = 3
 CRASH_ROUND_S = 45
