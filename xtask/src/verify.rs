@@ -34,7 +34,7 @@ pub(crate) fn verify(options: &VerifyOptions, report: &mut Report) -> anyhow::Re
 fn check_rustdoc(level: LintLevel) -> anyhow::Result<()> {
     let mut doc = darwin::checker("doc")?;
     let flags = format!("{} -A rustdoc::private_intra_doc_links", level.flags().join(" "));
-    doc.args(["--no-deps", "--document-private-items"]).env("RUSTDOCFLAGS", flags);
+    doc.args(["--no-deps", "--document-private-items", "--keep-going"]).env("RUSTDOCFLAGS", flags);
     run("doc", &mut doc)
 }
 

@@ -66,7 +66,7 @@ impl Scheduler {
     }
 
     /// Suspends a step between two time slices, so that more urgent work can run. A later `compose` returns the step in
-    /// [`Decision::Resume`]: the very next one, if no other work is due.
+    /// [`Decision::Resume`](super::Decision::Resume): the very next one, if no other work is due.
     pub fn interrupt(&mut self, step: Step) {
         assert!(step.is_interruptible(), "steps of the most urgent tier run in one go");
         self.parked.insert(step.tier, step);
