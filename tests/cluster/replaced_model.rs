@@ -6,6 +6,7 @@ use pomona_common::machine::capacity::RESERVE_BYTES;
 use pomona_rig::sensors;
 use pomona_tests::batches::{Client, has_ended, input, succeeded};
 use pomona_tests::{Machine, eventually, greedy, model_folder, programs};
+use serde_json::json;
 
 use crate::former::{SOON, found, holders, join};
 
@@ -63,6 +64,8 @@ pub(crate) fn returns_after_the_update(released: &Path) {
 
 fn with_room_for_one() -> Machine {
     let mut machine = Machine::empty();
+    // A released program would otherwise read the host's memory.
+    machine.script_sensors(&json!({}));
     let budget_mib = ((sensors::MEMORY_BYTES - RESERVE_BYTES) >> 20) - ROOM_MIB;
     machine.set("POMONA_KV_BUDGET_MIB", budget_mib.to_string());
     machine
