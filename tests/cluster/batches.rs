@@ -21,8 +21,8 @@ const MIN_KILLS: usize = 3;
 const JOB_TIME: Duration = Duration::from_secs(55);
 
 const ECHO_LINES: usize = 20_000;
-/// A line takes a fifth of a second, whatever the machine's speed.
-const ECHO: &str = "echo:50";
+/// A line takes 0.6 s. With 48 lines on each of four nodes, the job lasts `JOB_TIME` or longer on any machine.
+const ECHO: &str = "echo:150";
 const ECHO_TOKENS: u32 = 4;
 const REAL_LINES: usize = 200;
 
@@ -154,6 +154,9 @@ fn review(number: usize, tokens: u32) -> Value {
 pub(crate) fn on_echo_nodes(scale: Scale) -> Value {
     let mut site = Site::start(ECHO, 3);
     let id = site.submit_and_leave(&input((0..ECHO_LINES).map(|index| review(index, ECHO_TOKENS))));
+    // Echo engines queue no lines, so the job alone asks for no fourth replica.
+    let keyless = Client { key: "none", ..site.client() };
+    keyless.ok("POST", pomona_tests::batches::CHAT, &review(0, ECHO_TOKENS));
     let first_line_s = site.add_mini();
     printed(json!({ "mini_first_line_s": first_line_s }));
     let (output, mut figures) = site.finish_under_kills(&id, ECHO_LINES);
