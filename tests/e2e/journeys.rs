@@ -6,7 +6,7 @@ use pomona_rig::sensors;
 use pomona_tests::{MODEL, Machine, SOON, eventually, gguf, manual, programs, root};
 use serde_json::{Value, json};
 
-use crate::offload::node;
+use crate::offload::{is_loaded, node};
 use crate::sleep::seen;
 
 const ECHO: &str = "echo:1";
@@ -211,7 +211,9 @@ fn hot_laptop_offloads_batch_and_why_explains_it() {
     join(&coordinator, &coordinator, &mut laptop, &create);
     eventually("the laptop runs", SOON, || laptop.pomona(&["status"]).0);
     let own = request(laptop.node, "");
-    eventually("the laptop answers itself", SOON, || is_answered_by(&enter(&laptop, &own), &laptop));
+    // An earlier request would go to the rack, and `why` would count it.
+    eventually("the laptop has loaded its model", SOON, || is_loaded(&coordinator, "laptop-3"));
+    assert!(is_answered_by(&enter(&laptop, &own), &laptop));
 
     let endpoint = format!("yes: http://127.0.0.1:{}/v1", laptop.node);
     eventually("the laptop's first report is there", SOON, || {
