@@ -11,7 +11,7 @@ use crate::world::World;
 
 const NAMES: &str = "doctor names what is wrong";
 /// Warnings about the computer that runs the test, and about the way in which the test starts its machines.
-const OF_THE_HOST: [&str; 8] = [
+const OF_THE_HOST: [&str; 9] = [
     "service: ",
     "sleep: ",
     "listen backlog: ",
@@ -20,6 +20,8 @@ const OF_THE_HOST: [&str; 8] = [
     "gave no result within",
     " ms from coordinator",
     "a laptop",
+    // Other tests take the cores from an engine on the CPU.
+    "is slow: its engine runs at",
 ];
 /// The start of a warning about free space.
 pub(crate) const DISK: &str = "disk: ";
