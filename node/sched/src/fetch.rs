@@ -12,12 +12,10 @@ use crate::kv_cache::BLOCK_TOKENS;
 /// Minimum number of uncached tokens for which KV is fetched from another node. Fewer tokens can be prefilled locally
 /// in the time that connecting takes.
 pub const MIN_FETCHED_TOKENS: u32 = BLOCK_TOKENS;
-/// Lower and upper bounds on the timeout for the source node's first reply. The timeout has to cover getting the
+/// Shortest timeout for the source node's first reply, and then for its first KV. The timeout has to cover getting the
 /// coordinator's permission, connecting, and one forward pass on the source node.
-const MIN_OFFER_WAIT: Duration = Duration::from_secs(5);
-const MAX_OFFER_WAIT: Duration = Duration::from_secs(10);
-/// Time after the source node's first reply during which a slow transfer is tolerated, so that the connection can ramp
-/// up.
+const MIN_START_WAIT: Duration = Duration::from_secs(5);
+/// Time after the first KV during which a slow transfer is tolerated, so that the connection can ramp up.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// A fetch is abandoned after receiving no data for this long.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
@@ -37,7 +35,8 @@ pub struct FetchProgress {
     /// Size of the transfer in bytes, as announced by the source node; `None` before its first reply.
     pub offered: Option<u64>,
     pub received: u64,
-    /// Time since the source's first reply.
+    /// Time since the first KV arrived. A busy source serves its transfers in turn, so the wait before says nothing
+    /// about the rate.
     pub elapsed: Duration,
     /// Time since the last byte arrived, or since the request if none has.
     pub silence: Duration,
@@ -52,9 +51,10 @@ pub struct FetchProgress {
 impl FetchProgress {
     /// Whether finishing the fetch is expected to be faster than prefilling the rest.
     pub fn should_continue(&self) -> bool {
-        let Some(offered) = self.offered else {
-            return self.silence < self.prefill.clamp(MIN_OFFER_WAIT, MAX_OFFER_WAIT);
+        let Some(offered) = self.offered.filter(|_| self.received > 0) else {
+            return self.silence < self.prefill.clamp(MIN_START_WAIT, MAX_SILENCE);
         };
+
         let rest = offered.saturating_sub(self.received) as f64;
         let prefill = self.prefill.as_secs_f64() * f64::from(self.fetches);
         let is_faster = rest * self.elapsed.as_secs_f64() <= prefill * self.received as f64;
@@ -192,11 +192,25 @@ mod tests {
     #[test]
     fn a_fetch_continues_while_it_beats_prefill() {
         let continues = |(seconds, rate)| after(seconds, rate).should_continue();
-        assert_eq!([(5, 110), (5, 16), (5, 14), (5, 0)].map(continues), [true, true, false, false]);
+        assert_eq!([(5, 110), (5, 16), (5, 14), (5, 1)].map(continues), [true, true, false, false]);
         // The first fetch is still warming up, and the second is nearly done.
-        assert_eq!([(2, 0), (300, 10)].map(continues), [true, true]);
+        assert_eq!([(2, 1), (300, 10)].map(continues), [true, true]);
         let shared = FetchProgress { fetches: 2, ..after(5, 14) };
         assert!(shared.should_continue());
+    }
+
+    #[test]
+    fn the_first_kv_may_take_as_long_as_the_offer() {
+        let continues = |silence, prefill| {
+            let progress = FetchProgress {
+                silence: Duration::from_secs(silence),
+                prefill: Duration::from_secs(prefill),
+                ..after(silence, 0)
+            };
+            progress.should_continue()
+        };
+        assert_eq!([3, 9, 10].map(|silence| continues(silence, 47)), [true, true, false]);
+        assert_eq!([4, 5].map(|silence| continues(silence, 1)), [true, false]);
     }
 
     #[test]

@@ -59,6 +59,8 @@ pub struct Download {
     pub(super) began: u64,
     pub(super) heard: u64,
     pub(super) received: u64,
+    /// The last time at which no KV had arrived.
+    pub(super) empty_until: u64,
     /// For a standby copy: its sender, and what it writes.
     pub(super) copy: Option<((Requester, u64), CopyPlan)>,
 }
@@ -134,6 +136,8 @@ impl Engine {
             if received > download.received {
                 self.copies.add(received - download.received);
                 (download.received, download.heard) = (received, self.now);
+            } else if received == 0 {
+                download.empty_until = self.now;
             }
             let is_complete =
                 download.ends.is_empty() || download.received >= download.bytes_to(download.end());
@@ -161,7 +165,7 @@ impl Engine {
         let progress = FetchProgress {
             offered: download.is_offered.then(|| download.bytes_to(download.end())),
             received: download.received,
-            elapsed: Duration::from_micros(self.now - download.began),
+            elapsed: Duration::from_micros(self.now - download.empty_until),
             silence: Duration::from_micros(silence),
             prefill: self.scheduler.prefill_time(model, reached..download.end(), layers),
             fetches: 1 + self.downloads.values().filter(is_fetch).count() as u32,
@@ -263,6 +267,7 @@ impl Engine {
             began: self.now,
             heard: self.now,
             received: 0,
+            empty_until: self.now,
             copy: None,
         })
     }

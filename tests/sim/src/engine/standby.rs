@@ -50,6 +50,7 @@ impl Engine {
             began: self.now,
             heard: self.now,
             received: 0,
+            empty_until: self.now,
             copy: Some((asked, plan)),
         };
         self.last_id += 1;

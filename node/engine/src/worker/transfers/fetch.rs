@@ -18,8 +18,10 @@ pub(super) struct Fetch {
     download: PeerDownload,
     /// Length of the prefix that was asked for, and then of the one that is offered.
     end: u32,
-    /// Bytes of the offer, and the time of its arrival.
-    offered: Option<(u64, Duration)>,
+    /// Bytes of the offer.
+    offered: Option<u64>,
+    /// The last time at which no KV had arrived.
+    empty_until: Duration,
 }
 
 impl Fetch {
@@ -39,7 +41,7 @@ impl Fetch {
         }
         let wanted = Wanted { tokens, cached, checkpoints: scheduler.boundary_cuts(id) };
         let download = PeerDownload::connect(socket, request, wanted, &lane.kv, lane.decoder.other_slabs())?;
-        Some(Self { download, end, offered: None })
+        Some(Self { download, end, offered: None, empty_until: Duration::ZERO })
     }
 
     pub(super) fn awaits_offer(&self) -> bool {
@@ -59,7 +61,8 @@ impl Fetch {
         let offer = self.download.take_offer()?;
         let extents = extents(cached, &offer.ends, kv.cost().has_checkpoints());
         let bytes = extents.iter().map(|extent| self.download.payload_bytes(kv, *extent) as u64);
-        self.offered = Some((bytes.sum(), now));
+        self.offered = Some(bytes.sum());
+        self.empty_until = now;
         self.end = offer.ends.last().copied().unwrap_or(cached);
         Some(extents)
     }
@@ -70,16 +73,21 @@ impl Fetch {
 
     /// Whether to wait for more of this one of so many `fetches`, instead of prefilling from `reached`.
     pub(super) fn should_continue(
-        &self,
+        &mut self,
         reached: u32,
         fetches: u32,
         prefill: LocalPrefill<'_>,
         now: Duration,
     ) -> bool {
+        let received = self.download.received();
+        if received == 0 {
+            self.empty_until = now;
+        }
+
         let progress = FetchProgress {
-            offered: self.offered.map(|(bytes, _)| bytes),
-            received: self.download.received(),
-            elapsed: self.offered.map_or(Duration::ZERO, |(_, at)| now - at),
+            offered: self.offered,
+            received,
+            elapsed: now - self.empty_until,
             silence: self.download.silence(),
             prefill: prefill.time(reached..self.end),
             fetches,

@@ -279,6 +279,12 @@ impl Restores {
         Some(Restore::new(Source::Stages(join), extents, cached))
     }
 
+    #[cfg(test)]
+    pub(super) fn is_any_offered(&self) -> bool {
+        let mut sources = self.running.values().map(|restore| &restore.source);
+        sources.any(|source| matches!(source, Source::Peer(fetch) if !fetch.awaits_offer()))
+    }
+
     /// Drops the restores of sequences that have ended or lost their rows.
     pub(crate) fn drop_ended(&mut self, scheduler: &Scheduler) {
         self.running.retain(|id, _| scheduler.is_restoring(*id));
@@ -395,8 +401,8 @@ impl Restores {
     }
 
     /// Whether a block that has not arrived is still worth the wait.
-    fn keeps_waiting(&mut self, restore: &Restore, prefill: LocalPrefill<'_>, now: Duration) -> bool {
-        match &restore.source {
+    fn keeps_waiting(&mut self, restore: &mut Restore, prefill: LocalPrefill<'_>, now: Duration) -> bool {
+        match &mut restore.source {
             Source::Disk(_) => self.waits_for_disk(restore, now),
             Source::Stages(join) => join.should_continue(prefill, now),
             Source::Peer(fetch) => {

@@ -8,7 +8,7 @@ mod stages;
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
@@ -83,6 +83,25 @@ enum Fault {
     Flip(usize),
 }
 
+impl Fault {
+    /// Returns the number of the source's bytes.
+    fn forward(self, mut source: &UnixStream, mut target: &UnixStream) -> usize {
+        let (mut buffer, mut sent) = ([0; 4096], 0);
+        while let Ok(length @ 1..) = source.read(&mut buffer) {
+            let mut bytes = &mut buffer[..length];
+            match self {
+                Self::Cut(at) => bytes = &mut bytes[..at.saturating_sub(sent).min(length)],
+                Self::Flip(at) if (sent..sent + length).contains(&at) => bytes[at - sent] ^= 1,
+                Self::Flip(_) | Self::None => {}
+            }
+
+            let _ = target.write_all(bytes);
+            sent += length;
+        }
+        sent
+    }
+}
+
 /// Takes the place of the nodes.
 struct Link {
     folder: TempDir,
@@ -111,15 +130,7 @@ impl Link {
                     let _ = std::io::copy(&mut &target, &mut &source);
                     let _ = source.shutdown(Shutdown::Both);
                 });
-                let mut bytes = Vec::new();
-                let _ = (&source).read_to_end(&mut bytes);
-                let sent = bytes.len();
-                match fault {
-                    Fault::None => {}
-                    Fault::Cut(at) => bytes.truncate(at),
-                    Fault::Flip(at) => bytes[at] ^= 1,
-                }
-                let _ = (&target).write_all(&bytes);
+                let sent = fault.forward(&source, &target);
                 let _ = target.shutdown(Shutdown::Both);
                 sent
             })
@@ -133,13 +144,21 @@ impl Link {
 }
 
 /// Runs a request at the target, and calls `source` while that restores.
-fn answer(target: &mut Engine, link: Option<&Link>, request: &Request, mut source: impl FnMut()) -> Answer {
+fn answer(target: &mut Engine, link: Option<&Link>, request: &Request, source: impl FnMut()) -> Answer {
+    start_fetch(target, link, request);
+    finish_fetch(target, source)
+}
+
+fn start_fetch(target: &mut Engine, link: Option<&Link>, request: &Request) {
     let sequence = target.start(request.clone());
     if let Some(link) = link {
         let socket = link.folder.path().join("target").display().to_string();
         target.worker.handle_command(EngineCommand::FetchKv { sequence, socket }).unwrap();
     }
     target.worker.work().unwrap();
+}
+
+fn finish_fetch(target: &mut Engine, mut source: impl FnMut()) -> Answer {
     poll(|| {
         source();
         target.worker.transfer_kv(POLL_INTERVAL).unwrap();
@@ -352,6 +371,30 @@ fn a_new_question_deletes_the_tool_loop_that_it_rewrites() {
     assert_eq!(files_after(turn(2100, seeded()), &[300, 1030, 2100]), 5);
     assert_eq!(files_after(rewritten(400), &[300, 1700]), 9);
     assert_eq!(files_after(rewritten(1030), &[300, 1700]), 8);
+}
+
+#[test]
+fn a_busy_source_may_send_its_first_kv_seconds_after_its_offer() {
+    let (model, request) = (with_long_context("qwen3_5"), turn(END, seeded()));
+    let (mut source, mut target) = (new_engine(&model), new_engine(&model));
+    let expected = source.run(vec![request.clone()]).remove(0);
+    let link = Link::intact(&mut source);
+    source.worker.transfers.pace.paused_until = Duration::MAX;
+
+    start_fetch(&mut target, Some(&link), &request);
+    poll(|| {
+        source.worker.transfer_kv(Duration::ZERO).unwrap();
+        target.worker.transfer_kv(POLL_INTERVAL).unwrap();
+        target.worker.transfers.restores.is_any_offered()
+    });
+
+    // The source's longest pause, and a step.
+    target.worker.clock.skip(Duration::from_secs(4));
+    target.worker.transfer_kv(POLL_INTERVAL).unwrap();
+
+    let answer = finish_fetch(&mut target, serving(&mut source));
+    answer.assert_equals(&expected, "after a pause");
+    assert!(answer.reuse.peer_tokens > 2 * BLOCK_TOKENS, "{:?}", answer.reuse);
 }
 
 #[test]
