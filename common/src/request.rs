@@ -191,6 +191,9 @@ pub struct Hints {
     /// first failure, and a silent one's node grants it, since the router moves it. Routers up to 0.9.0 do not.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub can_go_elsewhere: bool,
+    /// Set by a node for a coordinator: the node's own engine has refused or failed the request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_tried_at_ingress: bool,
     /// The request has left a silent engine, and has had no token since. It may be the cause, so it leaves no other.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_left_silent_engine: bool,

@@ -36,10 +36,9 @@ impl Search<'_> {
         routes
     }
 
-    /// A request that has failed once is no trial. A node that wants a trial takes a person's request at its own
-    /// endpoint first, so a forwarded request has failed there, and the node's report of that may still be on its way.
+    /// A request that has failed once is no trial. The forwarding node's report of that may still be on its way.
     fn may_be_trial(self, node: NodeId) -> bool {
-        let was_tried_there = self.ingress == Some(node) && self.request.class != Class::Batch;
+        let was_tried_there = self.ingress == Some(node) && self.request.hints.was_tried_at_ingress;
         self.avoid.is_empty() && !was_tried_there
     }
 

@@ -43,7 +43,9 @@ pub(super) async fn select(
 
     let own = ingress.share.remember(request);
     let (entry, here) = ingress.register(request);
-    let mut selection = Selection { ingress, request, avoid, entry, here, refusals: Refusals::default() };
+    let was_tried_here = avoid.contains(&IngressTarget::Here);
+    let mut selection =
+        Selection { ingress, request, avoid, entry, here, was_tried_here, refusals: Refusals::default() };
     let mut grant = selection.ask_in_rounds().await?;
     // A machine's own request needs no majority of the coordinators.
     if grant.is_none() && selection.refusals.lack_verdict() && ingress.load_without_plan(request).await? {
@@ -72,6 +74,7 @@ struct Selection<'a> {
     /// Tells the offload rules where the request is.
     entry: EntryGuard,
     here: LocalModel,
+    was_tried_here: bool,
     refusals: Refusals,
 }
 
@@ -113,7 +116,9 @@ impl Selection<'_> {
                 continue;
             }
             tracing::debug!(?target, why, "asked");
-            match self.send(target, seek, is_try).await {
+            let answer = self.send(target, seek, is_try).await;
+            self.was_tried_here |= target == IngressTarget::Here;
+            match answer {
                 Some(Ok(stream)) => {
                     let is_accepted = self.accept(stream.node, seek);
                     if is_accepted {
@@ -160,6 +165,7 @@ impl Selection<'_> {
         self.entry.locate(if is_here { Location::Local } else { Location::Pending });
         let mut request = Request { seek, ..self.request.clone() };
         request.hints.can_go_elsewhere = is_here && !self.avoid.contains(&target);
+        request.hints.was_tried_at_ingress = self.was_tried_here && !is_here;
         if seek == Seek::Better {
             request.hints.finish_within_ms = self.finish_within_ms();
         }

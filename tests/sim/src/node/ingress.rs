@@ -86,8 +86,10 @@ impl Targets<IngressTarget> for View<'_> {
         Some((self.id, illness.kill_in()?))
     }
 
-    fn prepare(&self, request: &Request, place: IngressTarget, _avoid: &[IngressTarget]) -> Request {
+    fn prepare(&self, request: &Request, place: IngressTarget, avoid: &[IngressTarget]) -> Request {
         let mut sent = request.clone();
+        sent.hints.was_tried_at_ingress =
+            place != IngressTarget::Here && avoid.contains(&IngressTarget::Here);
         let Some(offload) = self.offload else {
             return sent;
         };

@@ -83,18 +83,19 @@ fn a_trial_is_one_new_request_that_the_nodes_kind_would_get_anyway() {
         scene
     }
 
+    fn tried_at(scene: &mut Scene, node: NodeId) {
+        scene.ingress = Some(node);
+        scene.request.hints.was_tried_at_ingress = true;
+    }
+
     let cases: &[Case<NodeId>] = &[
         ("failing", |_| {}, SPARE),
         ("slow", |scene| scene.ask_for_trial(SPARE, SLOW), SPARE),
         ("a trial runs", |scene| scene.send(SPARE, 1), RACK),
         ("the request has failed before", |scene| scene.avoid = vec![LAPTOP], RACK),
-        ("the node has passed it on", |scene| scene.ingress = Some(SPARE), RACK),
-        ("another node has passed it on", |scene| scene.ingress = Some(LAPTOP), SPARE),
-        (
-            "the node has forwarded batch work",
-            |scene| (scene.ingress, scene.request.class) = (Some(SPARE), Class::Batch),
-            SPARE,
-        ),
+        ("the node has tried it", |scene| tried_at(scene, SPARE), RACK),
+        ("another node has tried it", |scene| tried_at(scene, LAPTOP), SPARE),
+        ("the node has forwarded it untried", |scene| scene.ingress = Some(SPARE), SPARE),
         ("an answer has begun", |scene| scene.request.resume = vec![1], RACK),
         (
             "slow, and a long prompt",
