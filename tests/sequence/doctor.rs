@@ -11,7 +11,7 @@ use crate::world::World;
 
 const NAMES: &str = "doctor names what is wrong";
 /// Warnings about the computer that runs the test, and about the way in which the test starts its machines.
-const OF_THE_HOST: [&str; 9] = [
+const OF_THE_HOST: [&str; 8] = [
     "service: ",
     "sleep: ",
     "listen backlog: ",
@@ -20,9 +20,9 @@ const OF_THE_HOST: [&str; 9] = [
     "gave no result within",
     " ms from coordinator",
     "a laptop",
-    // Other tests take the cores from an engine on the CPU.
-    "is slow: its engine runs at",
 ];
+/// Other tests take the cores from a real engine. An echo engine's speed is set by timers.
+const SLOW: &str = "is slow: its engine runs at";
 /// The start of a warning about free space.
 pub(crate) const DISK: &str = "disk: ";
 
@@ -39,8 +39,11 @@ pub(crate) fn warns_exactly(world: &World, expected: &Expected) -> Outcome {
     let machines = expected.present(|_| true);
     let machine = machines[world.step_count % machines.len()];
     let is_of_host_disk = |warning: &str| warning.starts_with(DISK) && !world.has_own_disk(machine);
+    let is_of_host_cores = |warning: &str| warning.contains(SLOW) && world.engine == Engine::Real;
     wait(world, machine, "doctor warns of nothing else", |warnings| {
-        warnings.iter().all(|warning| is_of_host_disk(warning) || is_explained(expected, warning))
+        warnings.iter().all(|warning| {
+            is_of_host_disk(warning) || is_of_host_cores(warning) || is_explained(expected, warning)
+        })
     })
 }
 
