@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-use pomona_common::machine::capacity::RESERVE_BYTES;
-use pomona_rig::sensors;
 use pomona_tests::batches::{Client, has_ended, input, succeeded};
 use pomona_tests::{Machine, eventually, greedy, model_folder, programs};
 use serde_json::json;
@@ -66,7 +64,6 @@ fn with_room_for_one() -> Machine {
     let mut machine = Machine::empty();
     // A released program would otherwise read the host's memory.
     machine.script_sensors(&json!({}));
-    let budget_mib = ((sensors::MEMORY_BYTES - RESERVE_BYTES) >> 20) - ROOM_MIB;
-    machine.set("POMONA_KV_BUDGET_MIB", budget_mib.to_string());
+    machine.leave_room_for_weights(ROOM_MIB);
     machine
 }

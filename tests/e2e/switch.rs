@@ -5,8 +5,6 @@ mod jobs;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use pomona_common::machine::capacity::RESERVE_BYTES;
-use pomona_rig::sensors;
 use pomona_tests::{
     MODEL, Machine, SOON, StopOnDrop, agent, eventually, get_from, hold_request, model_folder, post_to,
     try_stream,
@@ -31,8 +29,7 @@ fn with_room_for_one() -> Machine {
         model_folder::write_wide(&folder, version, WIDTH);
         machine.json(&["pull", folder.to_str().unwrap(), "--name", model]);
     }
-    let budget_mib = ((sensors::MEMORY_BYTES - RESERVE_BYTES) >> 20) - ROOM_MIB;
-    machine.set("POMONA_KV_BUDGET_MIB", budget_mib.to_string());
+    machine.leave_room_for_weights(ROOM_MIB);
     machine
 }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 
+use pomona_common::machine::capacity::RESERVE_BYTES;
 use pomona_rig::{Ports, Process, cheap_engine, resources, sensors};
 use serde_json::{Value, json};
 
@@ -78,6 +79,12 @@ impl Machine {
         let script = self.path("readings.json");
         sensors::write(&script, changes);
         self.set("POMONA_PROBE_SCRIPT", script.to_string_lossy());
+    }
+
+    /// Sets a KV budget that leaves so much of the scripted memory for weights.
+    pub fn leave_room_for_weights(&mut self, room_mib: u64) {
+        let budget_mib = ((sensors::MEMORY_BYTES - RESERVE_BYTES) >> 20) - room_mib;
+        self.set("POMONA_KV_BUDGET_MIB", budget_mib.to_string());
     }
 
     /// The process id of what runs there.
