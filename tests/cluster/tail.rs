@@ -1,11 +1,12 @@
-//! The tail gate on a real engine: long prompts delay a person's short ones now and then, beside batch work. Batch
-//! gets a smaller share first. That does not help, so the gate trips: batch stops, and giving it more is refused. When
-//! answers are on time again it continues, and none of it is lost.
+//! The tail gate on a real engine: a person's requests wait for the only slot now and then, beside batch work. Batch
+//! gets fewer slots first. That does not help, so the gate trips: batch stops, and giving it more is refused. When
+//! answers are on time again it continues, and no answer of it has broken.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pomona_tests::{Machine, StopOnDrop, eventually, greedy, stream_from};
+use pomona_rig::events::Events;
+use pomona_tests::{Machine, StopOnDrop, eventually, greedy, hold_request};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, lead, start_engine};
@@ -13,11 +14,14 @@ use crate::gates::{has_tripped, refuses_more};
 use crate::offload::{ask_until, batch, by_level, of_role, shed_level, watch};
 use crate::{Scale, keep, quantile};
 
-const STREAMS: usize = 4;
-const TOKENS: u32 = 150;
-/// Words of the long prompts, and the pause between two of them.
-const WORDS: usize = 900;
-const PROMPT_INTERVAL: Duration = Duration::from_millis(1_500);
+const STREAMS: u64 = 4;
+/// A quarter of batch's ten guaranteed slots.
+const TIGHT_SLOTS: u64 = 2;
+/// The answers have to outlast the gate, since a machine that sheds work refuses new ones.
+const TOKENS: u32 = 6000;
+/// Another answer holds the slot for longer than a first token's budget, and then leaves it free.
+const HOLD: Duration = Duration::from_secs(2);
+const HOLD_INTERVAL: Duration = Duration::from_secs(3);
 /// The gate judges answers of five minutes: a baseline comes first.
 const BASELINE_DURATION: Duration = Duration::from_secs(15);
 /// Late answers reduce the share of batch after a minute, in two steps. The gate trips half a minute later, and needs
@@ -26,6 +30,7 @@ const TIGHTEN_TIMEOUT: Duration = Duration::from_secs(180);
 const TRIP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Two minutes of answers, which have to be reported first.
 const CLEAR_TIMEOUT: Duration = Duration::from_secs(240);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn run(_: Scale) -> Value {
     let (mut coordinator, mut node) = (Machine::empty(), Machine::empty());
@@ -33,25 +38,20 @@ pub(crate) fn run(_: Scale) -> Value {
     node.set("OPENBLAS_NUM_THREADS", "1");
     start_engine(&coordinator, &mut node, "rack", 1);
     node.pin_engine(1);
+    coordinator.json(&["knobs", "set", "interactive.max_slots=1", "interactive.reserved_slots=1"]);
 
     let (done, late) = (AtomicBool::new(false), AtomicBool::new(false));
-    let made = AtomicUsize::new(0);
     let here = || of_role(&coordinator, "rack");
     let (asked, samples, times) = std::thread::scope(|scope| {
         let _stops = StopOnDrop(&done);
         for i in 0..STREAMS {
-            let (done, made, node) = (&done, &made, &node);
-            scope.spawn(move || {
-                while !done.load(Ordering::Relaxed) {
-                    stream_batch(node, i);
-                    made.fetch_add(1, Ordering::Relaxed);
-                }
-            });
+            let (node, done) = (&node, &done);
+            scope.spawn(move || stream_batch(node, i, done));
         }
-        scope.spawn(|| send_long_prompts(&node, &done, &late));
+        scope.spawn(|| hold_the_slot(&node, &done, &late));
         let person = scope.spawn(|| ask_until(&node, 4, &done));
         let watcher = scope.spawn(|| watch(&coordinator, "rack", &done));
-        eventually("batch runs", SOON, || batch(&here(), "running") > 0);
+        eventually("batch runs", SOON, || batch(&here(), "running") == STREAMS);
         std::thread::sleep(BASELINE_DURATION);
         assert_eq!(shed_level(&here()), "normal");
         let (tightened_s, tripped_s) = trip_gate(&coordinator, &late);
@@ -59,9 +59,11 @@ pub(crate) fn run(_: Scale) -> Value {
         let began = Instant::now();
         eventually("it clears", CLEAR_TIMEOUT, || !has_tripped(&coordinator, "tail"));
         let cleared_s = began.elapsed().as_secs_f64();
-        let before = made.load(Ordering::Relaxed);
-        eventually("batch goes on", Duration::from_secs(120), || {
-            made.load(Ordering::Relaxed) >= before + STREAMS
+        eventually("batch goes on", RESUME_TIMEOUT, || shed_level(&here()) == "normal");
+        let before = batch(&here(), "tokens");
+        eventually("batch has its slots again", SOON, || {
+            let node = here();
+            batch(&node, "running") == STREAMS && batch(&node, "tokens") > before
         });
         done.store(true, Ordering::Relaxed);
         let asked = person.join().expect("a person");
@@ -70,7 +72,7 @@ pub(crate) fn run(_: Scale) -> Value {
     let (tightened_s, tripped_s, cleared_s) = times;
     let shed_levels = figures_by_level(&samples, &asked);
     let figures = json!({
-        "streams": STREAMS, "batch_answers": made.load(Ordering::Relaxed),
+        "streams": STREAMS,
         "tightened_s": tightened_s, "tripped_s": tripped_s, "cleared_s": cleared_s, "rungs": shed_levels,
     });
     keep(
@@ -78,8 +80,8 @@ pub(crate) fn run(_: Scale) -> Value {
         &json!({ "figures": figures, "asked": asked.iter().map(|(_, first)| first).collect::<Vec<_>>() }),
     );
     let of_level = |wanted: &str| levels_made(&samples, wanted);
-    assert!(of_level("tighten") * 2.0 < of_level("normal"), "{figures}");
-    assert!(of_level("pause") < 0.1, "{figures}");
+    // A report or two may still count tokens from before the pause.
+    assert!(of_level("pause") * 20.0 < of_level("normal"), "{figures}");
     // The gate's own times, and those of the reports.
     assert!(tightened_s > 55.0 && tripped_s > tightened_s + 25.0 && cleared_s > 115.0, "{figures}");
     figures
@@ -92,6 +94,7 @@ fn trip_gate(coordinator: &Machine, late: &AtomicBool) -> (f64, f64) {
     late.store(true, Ordering::Relaxed);
     eventually("batch is made small", TIGHTEN_TIMEOUT, || shed_level(&here()) == "tighten");
     let tightened_s = began.elapsed().as_secs_f64();
+    eventually("batch has fewer slots", SOON, || batch(&here(), "running") == TIGHT_SLOTS);
     assert!(!has_tripped(coordinator, "tail"), "batch is made small first");
     eventually("the gate trips", TRIP_TIMEOUT, || has_tripped(coordinator, "tail"));
     let tripped_s = began.elapsed().as_secs_f64();
@@ -99,6 +102,7 @@ fn trip_gate(coordinator: &Machine, late: &AtomicBool) -> (f64, f64) {
     let gates = coordinator.json(&["gates", "show"]);
     let evidence = gates["transitions"][0]["samples"].as_array().map_or(0, Vec::len);
     assert!(evidence > 3, "{gates}");
+    eventually("batch is paused", SOON, || shed_level(&here()) == "pause");
     eventually("batch stands still", SOON, || {
         let before = batch(&here(), "tokens");
         std::thread::sleep(Duration::from_secs(3));
@@ -131,28 +135,29 @@ fn levels_made(samples: &[(Instant, String, u64)], wanted: &str) -> f64 {
     tokens as f64 / f64::max(seconds, 1e-9)
 }
 
-fn stream_batch(node: &Machine, i: usize) {
+/// Reads a batch answer, which must not end or break before `done`.
+fn stream_batch(node: &Machine, i: u64, done: &AtomicBool) {
     let mut body = greedy(&format!("Chapter {i} of the night's work"), TOKENS);
-    body["stream"] = true.into();
     body["ignore_eos"] = true.into();
     body["service_tier"] = "flex".into();
-    body["stream_options"] = json!({ "include_usage": true });
-    let answer = stream_from(node.node, &body);
-    assert!(answer.done && answer.error.is_none(), "{:?}", answer.error);
-    assert_eq!(answer.usage["completion_tokens"], TOKENS);
+
+    let mut events = Events::new(hold_request(node.node, body));
+    while !done.load(Ordering::Relaxed) {
+        events.wait_for_content().expect("more of the answer");
+    }
 }
 
-/// Sends different long prompts, one after the other, while `wanted` is set.
-fn send_long_prompts(node: &Machine, done: &AtomicBool, wanted: &AtomicBool) {
-    let mut count = 0;
+/// Takes the only interactive slot now and then, while `wanted` is set. A long prompt would not do: beside it, the
+/// scheduler keeps short ones on time.
+fn hold_the_slot(node: &Machine, done: &AtomicBool, wanted: &AtomicBool) {
+    let mut body = greedy("Tell a long story", 4000);
+    body["ignore_eos"] = true.into();
+
     while !done.load(Ordering::Relaxed) {
         if wanted.load(Ordering::Relaxed) {
-            count += 1;
-            let words = (0..WORDS).map(|i| format!("{} ", (i * 7 + count * 31) % 97));
-            let mut body = greedy(&format!("Case {count}: {}", words.collect::<String>()), 1);
-            body["stream"] = true.into();
-            stream_from(node.node, &body);
+            let _answer = hold_request(node.node, body.clone());
+            std::thread::sleep(HOLD);
         }
-        std::thread::sleep(PROMPT_INTERVAL);
+        std::thread::sleep(HOLD_INTERVAL);
     }
 }
