@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use pomona_rig::events::Events;
-use pomona_tests::{Machine, StopOnDrop, eventually, greedy, hold_request};
+use pomona_tests::{Machine, StopOnDrop, eventually, greedy, hold_request, hold_stream};
 use serde_json::{Value, json};
 
 use crate::former::{SOON, lead, start_engine};
@@ -55,10 +55,13 @@ pub(crate) fn run(_: Scale) -> Value {
         std::thread::sleep(BASELINE_DURATION);
         assert_eq!(shed_level(&here()), "normal");
         let (tightened_s, tripped_s) = trip_gate(&coordinator, &late);
+        let paused_tokens = batch(&here(), "tokens");
         late.store(false, Ordering::Relaxed);
         let began = Instant::now();
         eventually("it clears", CLEAR_TIMEOUT, || !has_tripped(&coordinator, "tail"));
         let cleared_s = began.elapsed().as_secs_f64();
+        assert_eq!(batch(&here(), "tokens"), paused_tokens, "batch makes no token until the gate clears");
+
         eventually("batch goes on", RESUME_TIMEOUT, || shed_level(&here()) == "normal");
         let before = batch(&here(), "tokens");
         eventually("batch has its slots again", SOON, || {
@@ -150,12 +153,9 @@ fn stream_batch(node: &Machine, i: u64, done: &AtomicBool) {
 /// Takes the only interactive slot now and then, while `wanted` is set. A long prompt would not do: beside it, the
 /// scheduler keeps short ones on time.
 fn hold_the_slot(node: &Machine, done: &AtomicBool, wanted: &AtomicBool) {
-    let mut body = greedy("Tell a long story", 4000);
-    body["ignore_eos"] = true.into();
-
     while !done.load(Ordering::Relaxed) {
         if wanted.load(Ordering::Relaxed) {
-            let _answer = hold_request(node.node, body.clone());
+            let _answer = hold_stream(node.node, "Tell a long story");
             std::thread::sleep(HOLD);
         }
         std::thread::sleep(HOLD_INTERVAL);
