@@ -15,6 +15,7 @@
 //! | 0.7.0 | 3de84ea2 | 30 | 22 |
 //! | 0.8.0 | f61c0310 | 30 | 22 |
 //! | 0.9.0 | 2648d6a3 | 30 | 22 |
+//! | 0.10.0 | b1e4bf00 | 30 | 23 |
 
 /// The version that this program speaks.
 pub const PROTOCOL: u16 = 30;

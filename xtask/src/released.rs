@@ -7,9 +7,9 @@ use std::process::Command;
 use crate::commands::{CI, cargo, run};
 
 /// The released commits, newest first; `common/src/protocol_versions.rs` has their versions.
-const COMMITS: [&str; 10] = [
-    "2648d6a3", "f61c0310", "3de84ea2", "2e98e16b", "5daa619f", "4a3ec82e", "42811be1", "9e36af6a",
-    "4c73439", "c3a581d",
+const COMMITS: [&str; 11] = [
+    "b1e4bf00", "2648d6a3", "f61c0310", "3de84ea2", "2e98e16b", "5daa619f", "4a3ec82e", "42811be1",
+    "9e36af6a", "4c73439", "c3a581d",
 ];
 
 /// Builds the `pomona` of each, once. Returns their folders, which are named after the commits.
