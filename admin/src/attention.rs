@@ -78,6 +78,7 @@ impl Attention {
                 .chain(about(Topic::Lease, machines::of_lease(node, now_s)))
                 .chain(about(Topic::Disk, machines::of_disk(node)))
                 .chain(about(Topic::ModelsFolder, machines::of_folder(node)))
+                .chain(about(Topic::Selftest, machines::of_selftest(node)))
                 .chain(about(Topic::Gpu, machines::of_gpu(node)));
             items.extend(of_node.map(|item| item.on(node.id)));
 

@@ -30,6 +30,7 @@ pub enum Topic {
     Lease,
     Disk,
     ModelsFolder,
+    Selftest,
     Network,
     Certificate,
     Versions,

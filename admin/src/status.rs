@@ -13,6 +13,7 @@ use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::illness::Symptom;
 use pomona_common::protocol::prefill::RunningPrefill;
+use pomona_common::protocol::selftest_problem::SelftestProblem;
 use pomona_common::{
     ClusterId, HostPort, LengthRefusals, Line, MachineRole, ModelName, ModelRecord, ModelTask, NodeId, Watts,
 };
@@ -210,6 +211,8 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selftest_problem: Option<SelftestProblem>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub illness: Option<Symptom>,
     /// The limits that it keeps for some time after failures of its GPU.
     #[serde(default, skip_serializing_if = "GpuLimits::is_empty")]
@@ -351,6 +354,7 @@ impl NodeStatus {
             loading: Vec::new(),
             dormant: Vec::new(),
             folder_problem: None,
+            selftest_problem: None,
             illness: None,
             gpu_limits: GpuLimits::default(),
             gates: Vec::new(),

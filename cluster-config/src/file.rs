@@ -54,6 +54,7 @@ pub(crate) fn default() -> Config {
         speculation: true,
         loop_guard: true,
         tune: true,
+        ignore_selftest: false,
         models: BTreeMap::new(),
         slos: SloSet::default(),
         timeouts: ProgressTimeouts::default(),

@@ -107,6 +107,8 @@ pub struct Config {
     pub loop_guard: bool,
     /// Whether an idle engine measures variants of its kernels.
     pub tune: bool,
+    /// Whether models load although the self-test has found their blocks wrong.
+    pub ignore_selftest: bool,
     pub models: BTreeMap<ModelName, ModelConfig>,
     /// Initial bounds of the engine's queues; the cluster sets the budgets.
     pub slos: SloSet,

@@ -124,6 +124,8 @@ pub(crate) const SETTINGS: &[Row] = &[
         "ends answers that repeat themselves"),
     row("engine.tune", &["POMONA_TUNE"], |c| Field::Bool(&mut c.tune),
         "an idle engine measures variants of its kernels"),
+    row("engine.ignore_selftest", &["POMONA_IGNORE_SELFTEST"], |c| Field::Bool(&mut c.ignore_selftest),
+        "loads models although the self-test has found wrong values"),
     row("engine.slice_ms", &[], |c| Field::U32(&mut c.knobs.slice_ms),
         "how often a step checks for more urgent work"),
     row("engine.interactive.window_ms", &[], |c| Field::U32(&mut c.knobs.interactive.window_ms),

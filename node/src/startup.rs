@@ -417,6 +417,7 @@ fn supervisor_setup(
         program: engine_program(config)?,
         knobs: config.knobs.clone(),
         automatic_kv_budget: config.automatic_kv_budget,
+        ignores_selftest: config.ignore_selftest,
         paces_agents: config.laptop.pace_agents,
         free_after_minutes: config.laptop.free_after_minutes,
         keys: keys.clone(),

@@ -89,6 +89,8 @@ pub(crate) struct Setup {
     pub(crate) knobs: EngineKnobs,
     /// Whether the engine derives its KV budget from the machine.
     pub(crate) automatic_kv_budget: bool,
+    /// The setting `engine.ignore_selftest`.
+    pub(crate) ignores_selftest: bool,
     /// The setting `node.pace_agents`.
     pub(crate) paces_agents: bool,
     /// The setting `node.free_after_minutes`.

@@ -268,6 +268,40 @@ fn a_tests_machine_skips_the_self_test_unless_a_fault_is_planted() {
     }
 }
 
+fn result_with(check: &Value) -> Value {
+    json!({
+        "build": pomona_common::machine::report::EngineBuild::default(),
+        "device": "cpu", "mlx_version": "0", "gpu_limit": null, "elapsed_ms": 1, "checks": [check],
+    })
+}
+
+#[test]
+fn a_machine_that_computes_wrongly_loads_no_model_that_uses_the_block() {
+    for (name, error, is_ignored, verdict, answers) in [
+        ("norm/planted", 0.2, false, "loads no model:", false),
+        ("norm/planted", 0.2, true, "engine.ignore_selftest", true),
+        ("norm/planted", 0.19, false, "still answers", true),
+        ("experts/planted", 0.9, false, "that uses this block", true),
+    ] {
+        let mut machine = Machine::empty();
+        machine.pull_model();
+        let result =
+            result_with(&json!({ "name": name, "passed": false, "error": error, "tolerance": 0.001 }));
+        wrap_engine(&mut machine, &format!("selftest) echo '{result}'; exit ;;"));
+        machine.set("POMONA_IGNORE_SELFTEST", is_ignored.to_string());
+        machine.start_up("mlx");
+
+        let says = |command: &str, words: &str| machine.pomona(&["--json", command]).1.contains(words);
+        eventually(verdict, SOON, || machine.pomona(&["status"]).1.contains(verdict));
+        assert!(says("doctor", name));
+        eventually("it answers, or says why not", SOON, || {
+            let (status, body) = post_to(machine.node, "/v1/chat/completions", &greedy("Hi", 1));
+            assert!(answers || status != 200, "{body}");
+            if answers { status == 200 } else { body.to_string().contains("self-test") }
+        });
+    }
+}
+
 #[test]
 fn faulty_fast_path_stays_disabled_and_doctor_reports_it() {
     let mut machine = Machine::empty();
@@ -275,10 +309,7 @@ fn faulty_fast_path_stays_disabled_and_doctor_reports_it() {
     let check = json!({
         "name": "experts/planted", "passed": false, "error": 1.0, "tolerance": 0.001, "wrong_path": "sorted-experts",
     });
-    let result = json!({
-        "build": pomona_common::machine::report::EngineBuild::default(),
-        "device": "cpu", "mlx_version": "0", "gpu_limit": null, "elapsed_ms": 1, "checks": [check],
-    });
+    let result = result_with(&check);
     let runs = machine.path("runs");
     let arms = format!("selftest) echo run >>'{}'; echo '{result}'; exit ;;", runs.display());
     wrap_engine(&mut machine, &arms);
@@ -336,9 +367,9 @@ fn a_planted_wrong_kernel_is_caught() {
 
     machine.pull_model();
     serve(&mut machine);
-    assert!(machine.log().contains("answers may be wrong"), "{}", machine.log());
+    assert!(machine.log().contains("failed its self-test"), "{}", machine.log());
     let (level, found) = diagnosis(&machine, "engine self-test").unwrap();
-    assert!(level == "broken" && found.contains("product/"), "{found}");
+    assert!(level == "warning" && found.contains("product/"), "{found}");
 }
 
 /// A changed byte would break the signature of a Mac's program.

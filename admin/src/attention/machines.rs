@@ -5,6 +5,7 @@ use std::time::Duration;
 use pomona_common::policy::gate::Gate;
 use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::illness::Symptom;
+use pomona_common::protocol::selftest_problem::{SelftestEffect, SelftestProblem};
 use pomona_decide::Presence;
 use pomona_decide::gates::Ticket;
 
@@ -143,6 +144,19 @@ pub fn of_folder(node: &NodeStatus) -> Option<Item> {
              System Settings > Privacy & Security, and restart Pomona there",
         ),
     })
+}
+
+pub fn of_selftest(node: &NodeStatus) -> Option<Item> {
+    let (name, SelftestProblem { effect, found }) = (&node.name, node.selftest_problem.as_ref()?);
+    let (severity, verdict) = match effect {
+        SelftestEffect::BarsAllModels => (Bad, "computes wrongly, and loads no model"),
+        SelftestEffect::BarsSomeModels => (Bad, "computes wrongly, and loads no model that uses this block"),
+        SelftestEffect::Ignored => (Bad, "computes wrongly, and answers because of `engine.ignore_selftest`"),
+        SelftestEffect::Unclear => (Warn, "has not passed its self-test, and still answers"),
+    };
+    let remedy =
+        format!("run `pomona selftest --report pomona-report.json` on {name}, and report it with that file");
+    Some(Item::new(severity, format!("{name} {verdict}: {found}"), remedy))
 }
 
 pub(super) fn of_denial(denial: &Denial, status: &Status) -> Item {

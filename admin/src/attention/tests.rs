@@ -4,6 +4,7 @@ use pomona_common::machine::report::NodeReport;
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::policy::key::{KeyHash, KeyRecord};
 use pomona_common::protocol::illness::Symptom;
+use pomona_common::protocol::selftest_problem::{SelftestEffect, SelftestProblem};
 use pomona_common::{KeyId, MachineRole, NodeId};
 use pomona_decide::{Availability, ClusterState, Lease, Presence};
 use serde_json::json;
@@ -108,6 +109,21 @@ fn an_unwell_or_slow_node_needs_attention() {
             node.illness = Some(symptom);
         });
         assert_eq!(items.iter().map(|item| item.problem.as_str()).collect::<Vec<_>>(), [problem]);
+    }
+}
+
+#[test]
+fn every_self_test_that_has_not_passed_needs_attention() {
+    for (effect, severity, words) in [
+        (SelftestEffect::BarsAllModels, Bad, "loads no model:"),
+        (SelftestEffect::BarsSomeModels, Bad, "that uses this block"),
+        (SelftestEffect::Ignored, Bad, "engine.ignore_selftest"),
+        (SelftestEffect::Unclear, Warn, "still answers"),
+    ] {
+        let problem = SelftestProblem { effect, found: "norm/a".into() };
+        let items = items_of_node(|node| node.selftest_problem = Some(problem));
+        assert_eq!(severities(&items), [severity]);
+        assert!(items[0].problem.contains(words) && items[0].problem.ends_with("norm/a"), "{items:?}");
     }
 }
 

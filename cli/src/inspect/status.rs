@@ -6,7 +6,7 @@ mod view;
 use pomona_admin::attention::cluster::{
     MEND_DISK, busiest_caller, full_ledger, own_removal, removed_but_running,
 };
-use pomona_admin::attention::machines::{of_folder, of_gates, of_gpu, of_state};
+use pomona_admin::attention::machines::{of_folder, of_gates, of_gpu, of_selftest, of_state};
 use pomona_admin::attention::replicas::{QUIET_BEHIND_S, nodes_ahead, own_duplicate};
 use pomona_admin::attention::{Item, Topic, clocks};
 use pomona_admin::node_state::{DECLINES, NodeState};
@@ -97,6 +97,7 @@ fn away_summary(status: &Status, why: &str) -> Vec<String> {
     lines.push(loaded_line(status));
     lines.extend(dormant_lines(status));
     lines.extend(status.nodes.iter().filter_map(of_folder).map(|item| warning(&item)));
+    lines.extend(status.nodes.iter().filter_map(of_selftest).map(|item| warning(&item)));
     let elsewhere: Vec<_> = status.unavailable.iter().map(|model| model.model.as_str()).collect();
     if !elsewhere.is_empty() {
         lines.push(format!("elsewhere {} (unreachable)", elsewhere.join(", ")));

@@ -15,6 +15,15 @@ pub const FORCE_VARIABLE: &str = "POMONA_ENGINE_FORCE";
 /// With this variable the self-test prints lines of [`SelftestProgress`] before its result. Older engines ignore it.
 pub const PROGRESS_VARIABLE: &str = "POMONA_SELFTEST_PROGRESS";
 
+/// Variable of the engine with the names of the checks that [were wrong](KernelCheck::is_wrong), one on each line. The
+/// engine loads no model that uses their blocks.
+pub const WRONG_CHECKS_VARIABLE: &str = "POMONA_SELFTEST_WRONG_CHECKS";
+/// The [`KernelCheck::message`] of a result with NaN or infinity. Other messages are exceptions.
+pub const NOT_A_NUMBER: &str = "the result is not a number";
+/// Error from which a result is wrong, whatever its tolerance. Wrong kernels are off by a fifth or more (mlx#3887,
+/// mlx#4431), while the tolerances have never been measured on Metal.
+const WRONG_ERROR: f64 = 0.2;
+
 /// A way to compute that has a slower fallback with the same results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -211,6 +220,46 @@ pub struct KernelCheck {
     pub message: Option<String>,
 }
 
+impl KernelCheck {
+    /// Whether the block gives wrong values, and no fallback repairs it. A near miss or an exception proves no such thing.
+    pub fn is_wrong(&self) -> bool {
+        let is_far_off = match self.error {
+            Some(error) => error >= WRONG_ERROR,
+            None => self.message.as_deref() == Some(NOT_A_NUMBER),
+        };
+        !self.passed && self.wrong_path.is_none() && is_far_off
+    }
+}
+
+/// The models that use the block of a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlockUsers {
+    All,
+    /// Those with weights in the format that the check names.
+    Format,
+    Experts,
+    Recurrent,
+    Vision,
+    QuantizedKv,
+    Encoders,
+}
+
+impl BlockUsers {
+    /// By the [`KernelCheck::name`]. An unknown block may be in any model.
+    pub fn of(check: &str) -> Self {
+        match check.split_once('/').unwrap_or_default() {
+            // Quantised models have dense products too.
+            ("product" | "embedding" | "lean drafts", case) if !case.starts_with("dense") => Self::Format,
+            ("experts", _) => Self::Experts,
+            ("delta rule" | "convolution", _) => Self::Recurrent,
+            ("vision", _) => Self::Vision,
+            ("attention in 8 bits", _) => Self::QuantizedKv,
+            ("encoder", _) => Self::Encoders,
+            _ => Self::All,
+        }
+    }
+}
+
 impl fmt::Display for KernelCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.name)?;
@@ -224,6 +273,22 @@ impl fmt::Display for KernelCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_far_or_infinite_error_without_a_fallback_is_wrong() {
+        for (error, message, wrong_path, is_wrong) in [
+            (Some(0.2), None, None, true),
+            (None, Some(NOT_A_NUMBER), None, true),
+            (Some(0.19), None, None, false),
+            (None, Some("[metal::malloc] out of memory"), None, false),
+            (Some(0.9), None, Some(FastPath::FusedRope), false),
+            (None, Some(NOT_A_NUMBER), Some(FastPath::FusedRope), false),
+        ] {
+            let (name, message) = ("rope/64 of 64".to_owned(), message.map(str::to_owned));
+            let check = KernelCheck { name, passed: false, error, tolerance: 0.001, wrong_path, message };
+            assert_eq!(check.is_wrong(), is_wrong, "{check}");
+        }
+    }
 
     #[test]
     fn a_removed_name_is_accepted_but_not_suggested() {

@@ -20,12 +20,16 @@ pub enum FolderProblem {
 }
 
 impl FolderProblem {
-    /// Shortens the texts of a peer, and removes what a terminal would act on.
     pub fn keep_plausible(&mut self) {
         let (Self::Missing { link: first, target: second }
         | Self::Unreadable { folder: first, error: second }) = self;
         for text in [first, second] {
-            *text = text.chars().filter(|letter| !letter.is_control()).take(MAX_TEXT_CHARS).collect();
+            *text = plausible_text(text);
         }
     }
+}
+
+/// Shortens the text of a peer, and removes what a terminal would act on.
+pub(super) fn plausible_text(text: &str) -> String {
+    text.chars().filter(|letter| !letter.is_control()).take(MAX_TEXT_CHARS).collect()
 }

@@ -13,6 +13,7 @@ use crate::protocol::illness::Illness;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::request_outcome::RequestOutcomes;
+use crate::protocol::selftest_problem::SelftestProblem;
 use crate::protocol::stall_cause::StallCause;
 use crate::protocol::weights::CopySource;
 
@@ -81,4 +82,6 @@ pub struct NodeFacts {
     /// Decides the first role of a node that joins without a token. Nodes up to 0.9.0 do not say.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_battery: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selftest_problem: Option<SelftestProblem>,
 }

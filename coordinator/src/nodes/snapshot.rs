@@ -15,6 +15,7 @@ use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::node_facts::{MAX_BUSIEST_CALLERS, NodeFacts};
+use pomona_common::protocol::selftest_problem::SelftestProblem;
 use pomona_common::{Audience, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits};
 use pomona_decide::dispatch::{PEOPLE_MEMORY, shows_people};
 
@@ -205,6 +206,7 @@ impl Snapshot {
             lengths.retain(|model, _| self.stored_as(model).is_some());
         }
         facts.folder_problem.iter_mut().for_each(FolderProblem::keep_plausible);
+        facts.selftest_problem.iter_mut().for_each(SelftestProblem::keep_plausible);
         facts.dormant.retain(|model| self.stored_as(model).is_some());
         facts.hub_models.retain(|model| self.stored_as(model).is_some());
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();

@@ -12,9 +12,9 @@ use clap::{Parser, Subcommand};
 use mlx_rs::transforms::eval;
 use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::launch_limits::{LAUNCH_LIMITS_VARIABLE, LaunchLimits};
-use pomona_common::machine::selftest::{DISABLE_VARIABLE, FORCE_VARIABLE, FastPath};
+use pomona_common::machine::selftest::{DISABLE_VARIABLE, FORCE_VARIABLE, FastPath, WRONG_CHECKS_VARIABLE};
 use pomona_common::protocol::engine::{CANNOT_LOAD, EngineEvent};
-use pomona_engine::checks::selftest;
+use pomona_engine::checks::selftest::{self, WrongBlocks};
 use pomona_engine::models::loader::{self, LoadError};
 use pomona_engine::pass::Feed;
 use pomona_engine::runtime::backend::Backend;
@@ -200,6 +200,7 @@ fn serve(backend: Backend, launch_limits: Option<LaunchLimits>) {
         }
     });
     let mut worker = Worker::new(backend, event_sender);
+    worker.bar_users_of(WrongBlocks::parse(&std::env::var(WRONG_CHECKS_VARIABLE).unwrap_or_default()));
     if let Some(limits) = launch_limits {
         worker.limit_launches(limits);
     }

@@ -59,6 +59,7 @@ use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::{EngineKnobs, FinishReason, GenerationEvent, ModelName, Request, Task};
 use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
 
+use crate::checks::selftest::WrongBlocks;
 use crate::runtime::backend::Backend;
 use crate::tuning::tuner::Tuner;
 use answers::{Answers, Delivery};
@@ -145,6 +146,11 @@ impl Worker {
     pub fn limit_launches(&mut self, limits: LaunchLimits) {
         self.scheduler.set_launch_limits(limits);
         self.events.reports_device_failures = true;
+    }
+
+    /// Refuses to load the models that use these blocks.
+    pub fn bar_users_of(&mut self, blocks: WrongBlocks) {
+        self.loads.wrong_blocks = blocks;
     }
 
     /// For tests that count a device's work. Canaries still run at a load, after a trial, and before KV leaves.

@@ -3,7 +3,8 @@
 //! | result | consequence |
 //! |---|---|
 //! | a fast path differs, or crashes the test twice | it is switched off for this build |
-//! | a check without a fallback fails | the engine starts, with an error in the log: the node's models may not use that block |
+//! | a check without a fallback is far off, or not a number | the engine loads no model that uses that block |
+//! | such a check misses narrowly, or throws | the engine starts |
 //! | no result in time, or another crash | the engine starts, and the next start of the node tests again |
 //! | the program has no `selftest` | the engine starts |
 //! | its libraries do not load, or its first product is wrong | no engine starts |
@@ -15,7 +16,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use pomona_common::machine::selftest::{DISABLE_VARIABLE, EngineSelftest, FastPath};
+use pomona_common::machine::selftest::{BlockUsers, DISABLE_VARIABLE, EngineSelftest, FastPath};
 
 pub use command::{EngineFault, EngineInfo, Form, info, selftest};
 use record::Identity;
@@ -54,8 +55,7 @@ pub(crate) async fn check(program: &Path, stored: Option<Record>) -> Result<Reco
     tracing::info!(backend = info.backend, "testing a new engine build");
     let outcome = run_short(program, Form::Short.timeout(&info)).await;
     if let Outcome::Inconclusive(why) = &outcome
-        && let Some(stored) =
-            stored.filter(|stored| !stored.switched_off().is_empty() && stored.is_current(program))
+        && let Some(stored) = stored.filter(|stored| stored.has_findings() && stored.is_current(program))
     {
         tracing::warn!(why, "the engine's self-test gave no result, keeping the last one");
         return Ok(stored);
@@ -84,10 +84,19 @@ async fn run_short(program: &Path, timeout: Duration) -> Outcome {
 
 fn outcome(result: Result<EngineSelftest, EngineFault>) -> Outcome {
     match result {
-        Ok(result) => Outcome::Tested {
-            switched_off: result.wrong_paths(),
-            failures: result.failures().take(MAX_FAILURES).map(ToString::to_string).collect::<Vec<_>>(),
-        },
+        Ok(result) => {
+            let mut failures = Vec::from_iter(result.failures());
+            failures.sort_by_key(|check| (!check.is_wrong(), BlockUsers::of(&check.name) != BlockUsers::All));
+            Outcome::Tested {
+                switched_off: result.wrong_paths(),
+                wrong: failures
+                    .iter()
+                    .filter(|check| check.is_wrong())
+                    .map(|check| check.name.clone())
+                    .collect(),
+                failures: failures.iter().take(MAX_FAILURES).map(ToString::to_string).collect(),
+            }
+        }
         Err(EngineFault::Unsupported) => Outcome::Unsupported,
         Err(fault) => Outcome::Inconclusive(fault.to_string()),
     }
@@ -122,6 +131,28 @@ mod tests {
     /// Self-tests of a start at which each of them crashes.
     const CRASHES: usize = 2 + FastPath::ALL.len();
 
+    fn failed_check(name: &str, wrong_path: Option<FastPath>) -> KernelCheck {
+        KernelCheck {
+            name: name.into(),
+            passed: false,
+            error: Some(0.5),
+            tolerance: 0.01,
+            wrong_path,
+            message: None,
+        }
+    }
+
+    fn result_of(checks: impl IntoIterator<Item = KernelCheck>) -> EngineSelftest {
+        EngineSelftest {
+            build: EngineBuild::default(),
+            device: "GPU".into(),
+            mlx_version: "1".into(),
+            gpu_limit: None,
+            elapsed_ms: 1,
+            checks: checks.into_iter().collect(),
+        }
+    }
+
     /// An engine program whose commands are the files `info` and `selftest` beside it.
     struct StandIn(tempfile::TempDir);
 
@@ -132,22 +163,8 @@ mod tests {
             this.write("mlx/libmlx", "library");
             this.install("");
             this.set_backend("metal");
-            let failed = |name: &str, wrong_path| KernelCheck {
-                name: name.into(),
-                passed: false,
-                error: Some(0.5),
-                tolerance: 0.01,
-                wrong_path,
-                message: None,
-            };
-            let result = EngineSelftest {
-                build: EngineBuild::default(),
-                device: "GPU".into(),
-                mlx_version: "1".into(),
-                gpu_limit: None,
-                elapsed_ms: 1,
-                checks: vec![failed("rope/a", Some(FastPath::FusedRope)), failed("norm/b", None)],
-            };
+            let result =
+                result_of([failed_check("rope/a", Some(FastPath::FusedRope)), failed_check("norm/b", None)]);
             let result = serde_json::to_string(&result).unwrap();
             this.write("selftest", &format!("echo '{result}'"));
             this
@@ -193,6 +210,7 @@ mod tests {
         let expected = Outcome::Tested {
             switched_off: [FastPath::FusedRope].into(),
             failures: vec!["norm/b: error 5.0e-1, tolerance 1.0e-2".into()],
+            wrong: vec!["norm/b".into()],
         };
         let other_system = || {
             let mut record = Record::read(engine.0.path()).unwrap();
@@ -310,6 +328,30 @@ mod tests {
         let on_progress = |_| fs::write(&seen, "").unwrap();
         let result = selftest(&program, Form::Full, Duration::from_secs(60), on_progress).await;
         assert_eq!(result.unwrap().checks.len(), 2);
+    }
+
+    #[test]
+    fn the_worst_check_names_the_problem() {
+        use pomona_common::protocol::selftest_problem::SelftestEffect::*;
+
+        let problem = |failed: &[(&str, f64)], is_ignored| {
+            let problem = outcome(Ok(result_of(
+                failed
+                    .iter()
+                    .map(|(name, error)| KernelCheck { error: Some(*error), ..failed_check(name, None) }),
+            )))
+            .problem(is_ignored);
+            problem.map(|problem| (problem.effect, problem.found.split(':').next().unwrap().to_owned()))
+        };
+        let (near, experts, rope) = (("norm/a", 0.1), ("experts/b", 0.3), ("rope/c", 0.3));
+        let late = [[experts; MAX_FAILURES].as_slice(), &[rope]].concat();
+
+        assert_eq!(problem(&[], false), None);
+        assert_eq!(problem(&[near], true), Some((Unclear, "norm/a".into())));
+        assert_eq!(problem(&[near, experts], false), Some((BarsSomeModels, "experts/b".into())));
+        assert_eq!(problem(&late, false), Some((BarsAllModels, "rope/c".into())));
+        assert_eq!(problem(&late, true), Some((Ignored, "rope/c".into())));
+        assert_eq!(Outcome::Inconclusive("crashed".into()).problem(false).unwrap().effect, Unclear);
     }
 
     #[test]

@@ -97,7 +97,7 @@ impl Actor {
             engine: Engine::new(setup.program, setup.timeouts, setup.folder.clone()),
             device_failures: DeviceFailures::new(setup.folder.clone()),
             kills,
-            self_test: SelfTest::new(setup.folder),
+            self_test: SelfTest::new(setup.folder, setup.ignores_selftest),
             health: Health::default(),
             diagnosis: Diagnosis::default(),
             idle_policy: IdlePolicy {
@@ -473,6 +473,7 @@ impl Actor {
     fn publish(&self) {
         self.shared.view.send_modify(|view| {
             self.engine.describe(view);
+            view.selftest_problem = self.self_test.problem(&self.engine.program());
             view.illness = self.illness();
             view.gpu_limits = self.device_failures.gpu_limits();
             self.kills.describe(view);

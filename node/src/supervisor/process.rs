@@ -6,7 +6,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use pomona_common::machine::launch_limits::{LAUNCH_LIMITS_VARIABLE, LaunchLimits};
-use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath};
+use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath, WRONG_CHECKS_VARIABLE};
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
@@ -52,6 +52,8 @@ pub(crate) enum EngineProgram {
 #[derive(Default)]
 pub(super) struct Clearance {
     pub(super) switched_off: BTreeSet<FastPath>,
+    /// See [`WRONG_CHECKS_VARIABLE`].
+    pub(super) wrong_checks: Vec<String>,
     pub(super) launch_limits: LaunchLimits,
     /// The protocol that `pomona-engine` has named, 0 if it has named none.
     pub(super) mlx_protocol: Option<u16>,
@@ -79,6 +81,7 @@ impl EngineProcess {
                 let mut command = Command::new(path);
                 command.env(SHAPES_CHECK, "0");
                 command.env(DISABLE_VARIABLE, disable_value(&clearance.switched_off));
+                command.env(WRONG_CHECKS_VARIABLE, clearance.wrong_checks.join("\n"));
                 command.env(LAUNCH_LIMITS_VARIABLE, clearance.launch_limits.to_string());
                 command
             }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use pomona_common::machine::selftest::FastPath;
+use pomona_common::protocol::selftest_problem::SelftestProblem;
 use tokio::task::JoinSet;
 
 use super::process::{Clearance, EngineProgram};
@@ -11,6 +12,8 @@ use crate::engines::engine_check::{self, EngineFault, Outcome, Record};
 pub(super) struct SelfTest {
     /// The node's folder, with the saved result.
     folder: PathBuf,
+    /// Whether models load whatever the result.
+    is_ignored: bool,
     running: JoinSet<Result<Record, EngineFault>>,
     latest: Option<Record>,
 }
@@ -25,8 +28,8 @@ pub(super) enum Tested {
 }
 
 impl SelfTest {
-    pub(super) fn new(folder: PathBuf) -> Self {
-        Self { folder, running: JoinSet::new(), latest: None }
+    pub(super) fn new(folder: PathBuf, is_ignored: bool) -> Self {
+        Self { folder, is_ignored, running: JoinSet::new(), latest: None }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -41,6 +44,11 @@ impl SelfTest {
         if let Some(record) = self.latest.as_ref().filter(|record| record.is_current(path)) {
             return Some(Clearance {
                 switched_off: record.switched_off(),
+                wrong_checks: if self.is_ignored {
+                    Vec::new()
+                } else {
+                    record.outcome.wrong_checks().to_vec()
+                },
                 mlx_protocol: Some(record.protocol()),
                 ..Clearance::default()
             });
@@ -49,6 +57,12 @@ impl SelfTest {
         let saved = Record::read(&self.folder);
         self.running.spawn(async move { engine_check::check(&path, saved).await });
         None
+    }
+
+    /// What the latest test means for the program that answers; `None` if that is not the tested one.
+    pub(super) fn problem(&self, program: &EngineProgram) -> Option<SelftestProblem> {
+        let record = self.latest.as_ref().filter(|_| matches!(program, EngineProgram::Mlx(_)))?;
+        record.outcome.problem(self.is_ignored)
     }
 
     /// Waits for the end of the running test; `None` at once if there is none. Cancel-safe.
@@ -84,16 +98,13 @@ impl SelfTest {
 
 fn log(outcome: &Outcome) {
     match outcome {
-        Outcome::Tested { switched_off, failures } => {
+        Outcome::Tested { switched_off, failures, .. } => {
             if !switched_off.is_empty() {
                 let paths = FastPath::list(switched_off.iter().copied());
                 tracing::warn!(paths, "fast paths failed the self-test and are switched off");
             }
             if let Some(check) = failures.first() {
-                tracing::error!(
-                    check,
-                    "the engine failed its self-test, answers may be wrong: run `pomona selftest`"
-                );
+                tracing::error!(check, "the engine failed its self-test: see `pomona doctor`");
             }
         }
         Outcome::Unsupported => tracing::info!("the engine has no self-test"),

@@ -14,6 +14,7 @@ use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::RunningPrefill;
+use pomona_common::protocol::selftest_problem::SelftestProblem;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{CallerId, Class, ModelDigests, ModelName, ModelRecord};
 
@@ -68,6 +69,7 @@ pub(crate) struct EngineView {
     /// Says that the engine keeps crashing, and how.
     pub(super) crashes: Option<String>,
     pub(super) illness: Option<Illness>,
+    pub(crate) selftest_problem: Option<SelftestProblem>,
     /// Kills by the system, by the model that is to blame.
     pub(crate) kills_of: BTreeMap<ModelName, u64>,
     /// Cause of the latest kill, by model.
@@ -106,6 +108,7 @@ impl EngineView {
             busiest_callers: self.busiest_callers.clone(),
             dormant: self.dormant.keys().cloned().collect(),
             illness: self.illness,
+            selftest_problem: self.selftest_problem.clone(),
             default_step_share: Some(BATCH_STEP_SHARE),
             ..NodeFacts::default()
         }

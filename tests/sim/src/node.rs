@@ -61,6 +61,8 @@ pub struct Node {
     pub load_ms: u64,
     /// Whether it reports the use of its models. That decides nothing where they fit side by side.
     pub reports_use: bool,
+    /// Whether its self-test has found wrong values in a block that every model uses.
+    pub computes_wrongly: bool,
     pub share: Share,
     /// Since when it declines other people's requests, while it does.
     pub declines_since: Option<u64>,
@@ -157,6 +159,7 @@ impl Node {
             turns: ModelTurns::default(),
             load_ms: LOAD_MS,
             reports_use: false,
+            computes_wrongly: false,
             share: Share::Always,
             declines_since: None,
             loading: BTreeMap::new(),
@@ -213,7 +216,7 @@ impl Node {
         self.leaves_late = old.leaves_late;
         (self.load_ms, self.reports_use) = (old.load_ms, old.reports_use);
         (self.share, self.declines_since) = (old.share, old.declines_since);
-        self.wedged = old.wedged;
+        (self.wedged, self.computes_wrongly) = (old.wedged, old.computes_wrongly);
         self.engine.tokens = old.engine.tokens;
         (self.engine.prefilled, self.busy_s) = (old.engine.prefilled, old.busy_s);
         (self.engine.cached, self.engine.restored) = (old.engine.cached, old.engine.restored);

@@ -15,7 +15,7 @@ use pomona_decide::{Command, Lease, ModelPolicy, Presence};
 
 use crate::cluster::{BEGAN_S, model, node_id, place};
 use crate::faults::{self, Faults};
-use crate::trouble::{COORDINATORS, ask, broken, run, world};
+use crate::trouble::{COORDINATORS, ask, broken, request, run, world};
 use crate::wire::Id;
 use crate::world::World;
 use crate::world::actions::Action;
@@ -50,6 +50,17 @@ fn clusters_survive_random_faults() {
     assert!(found.hours > 10.0 || seeds() < 130, "{found:?}");
     assert!(found.finished * 10 > found.answers * 8, "{found:?}");
     assert!(found.wedged > found.seeds / 4, "{found:?}");
+}
+
+#[test]
+fn a_mac_that_computes_wrongly_leaves_the_plan_and_others_answer() {
+    let mut world = world(1);
+    world.nodes[0].computes_wrongly = true;
+    world.at(120_000, Action::Ask(Id::Node(0), request(model(0), Class::Batch, 20)));
+    world.run_until(180_000);
+
+    all_finished(&world, 1);
+    assert!(world.agreed().plan.nodes.get(&node_id(0)).is_none_or(|target| target.models.is_empty()));
 }
 
 #[test]

@@ -214,9 +214,9 @@ fn engine(facts: &Facts) -> Option<Finding> {
 fn selftest(facts: &Facts) -> Vec<Finding> {
     let what = "engine self-test";
     let warning = |found: String, advice| finding(Level::Warning, what, found, advice);
-    let (switched_off, failures) = match &facts.selftest {
+    let (switched_off, failures, wrong) = match &facts.selftest {
         None => return Vec::new(),
-        Some(Outcome::Tested { switched_off, failures }) => (switched_off, failures),
+        Some(Outcome::Tested { switched_off, failures, wrong }) => (switched_off, failures, wrong),
         Some(Outcome::Unsupported) => {
             return vec![warning("this engine has none".into(), "install Pomona again, to update it")];
         }
@@ -235,9 +235,14 @@ fn selftest(facts: &Facts) -> Vec<Finding> {
             "answers are slower without them: report it, with the file from `pomona selftest --report pomona-report.json`",
         ));
     }
-    if !failures.is_empty() {
-        let advice = "answers may be wrong: report it, with the file from `pomona selftest --report pomona-report.json`";
+    if !wrong.is_empty() {
+        let advice = "no model that uses these blocks loads here, unless `engine.ignore_selftest` is set: report it, with the file from `pomona selftest --report pomona-report.json`";
         all.push(finding(Level::Bad, what, failures.join("\n"), advice));
+    } else if !failures.is_empty() {
+        all.push(warning(
+            failures.join("\n"),
+            "that proves no wrong result, so every model loads: report it, with the file from `pomona selftest --report pomona-report.json`",
+        ));
     }
     if all.is_empty() {
         all.push(good(what, "passed on this build"));

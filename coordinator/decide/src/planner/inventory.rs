@@ -8,6 +8,7 @@ use pomona_common::machine::report::{ADOPTED_BACKEND, LoadedModel, ModelProgress
 use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol::selftest_problem::SelftestEffect;
 use pomona_common::protocol_versions::{ENCODINGS_SINCE, NGRAM_TABLES_SINCE, TURNS_SINCE, YES_NO_SINCE};
 use pomona_common::{Audience, MachineRole, ModelName, ModelRecord, NodeId};
 use pomona_routing::ReportAge;
@@ -63,6 +64,9 @@ pub struct NodeInventory {
     pub disk_free: Option<u64>,
     /// Whether the node cannot use the folder of its models, as while an external disk is away.
     pub lacks_folder: bool,
+    /// Whether the node's self-test has found wrong values in a block that every model uses. Other wrong blocks show as
+    /// failed loads.
+    pub computes_wrongly: bool,
     /// Whether the cluster's settings allow recently requested models to be copied to this node automatically.
     pub copy_on_demand: bool,
     /// The model whose weights the node is fetching.
@@ -169,6 +173,10 @@ impl NodeInventory {
             audience: session.audience,
             disk_free: session.disk_free,
             lacks_folder: facts.folder_problem.is_some(),
+            computes_wrongly: facts
+                .selftest_problem
+                .iter()
+                .any(|found| found.effect == SelftestEffect::BarsAllModels),
             copy_on_demand: session.copy_on_demand,
             copying: copy.map(|progress| progress.model.clone()),
             interrupted_copies: facts.interrupted_copies.clone(),

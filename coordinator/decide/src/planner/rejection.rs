@@ -70,6 +70,8 @@ pub enum Rejected {
     CopyWaits(CopyWait),
     /// The folder of the node's models is missing or unreadable.
     NoFolder,
+    /// The node's self-test has found wrong values.
+    ComputesWrongly,
     /// The node's disk has no room for the weights.
     NoDisk {
         /// Bytes of the weights.
@@ -158,6 +160,7 @@ impl fmt::Display for Rejected {
                 Gib(*limit)
             ),
             Rejected::CopyWaits(wait) => wait.fmt(f),
+            Rejected::ComputesWrongly => f.write_str("its self-test has found wrong values: see `pomona status`"),
             Rejected::NoFolder => f.write_str("its models' folder is missing or unreadable: see `pomona status`"),
             Rejected::NoDisk { need, room } => {
                 write!(f, "needs {} of disk, room for {}", Gib(*need), Gib(*room))
@@ -198,6 +201,7 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
         Rejected::CopyWaits(_)
         | Rejected::NoFolder
+        | Rejected::ComputesWrongly
         | Rejected::UnknownMemory
         | Rejected::Suspected
         | Rejected::Quarantined

@@ -1,4 +1,4 @@
-//! Laptops on battery, with dormant models, or without their disk.
+//! Macs on battery, with dormant models, without their disk, or with a failed self-test.
 
 use pomona_common::machine::conditions::Supply;
 
@@ -81,6 +81,22 @@ fn the_only_replica_leaves_a_node_that_has_lost_its_disk() {
 
     let first = world.reported(1);
     (first.lacks_folder, first.stored, first.loaded) = (true, Vec::new(), BTreeSet::new());
+    world.settle();
+    assert_eq!(world.holders(0), [2]);
+}
+
+#[test]
+fn a_mini_that_computes_wrongly_hands_its_model_on() {
+    let mut world = World::new(&[4]);
+    world.add(1, Rack, 64, [0]);
+    world.policy(0, with_replicas(1));
+    world.settle();
+    world.add(2, Rack, 64, [0]);
+    world.settle();
+    assert_eq!(world.holders(0), [1]);
+
+    let first = world.reported(1);
+    (first.computes_wrongly, first.loaded) = (true, BTreeSet::new());
     world.settle();
     assert_eq!(world.holders(0), [2]);
 }

@@ -47,6 +47,7 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             (_, Availability::Cordoned) => Some(Rejected::Cordoned),
             (_, Availability::Draining { .. }) => Some(Rejected::Draining),
             (Some(node), _) if node.lacks_engine => Some(Rejected::NoEngine),
+            (Some(node), _) if node.computes_wrongly => Some(Rejected::ComputesWrongly),
             (Some(node), _) if node.has_adopted_engine => Some(Rejected::AdoptedEngine),
             (Some(node), _) if listed.is_some_and(|model| node.is_too_old_for(model)) => {
                 Some(Rejected::NoEncoders)

@@ -18,6 +18,7 @@ mod sampling;
 mod tests;
 mod vision;
 mod weights;
+mod wrong_blocks;
 
 use std::io::Write;
 use std::time::Instant;
@@ -26,13 +27,14 @@ use mlx_rs::error::Exception;
 use mlx_rs::{Device, Dtype, Stream};
 use pomona_common::machine::device_failure::is_lost_compiler;
 use pomona_common::machine::selftest::{
-    EngineSelftest, FastPath, KernelCheck, PROGRESS_VARIABLE, SelftestProgress,
+    EngineSelftest, FastPath, KernelCheck, NOT_A_NUMBER, PROGRESS_VARIABLE, SelftestProgress,
 };
 
 use crate::runtime::backend::Backend;
 use crate::runtime::device;
 use crate::runtime::emulation::Emulation;
 use numbers::{Random, dot, worst_row};
+pub use wrong_blocks::WrongBlocks;
 
 /// Blocks with cases for several formats of weights.
 const BY_FORMAT: [&str; 3] = ["product/", "experts/", "lean drafts/"];
@@ -117,7 +119,7 @@ impl Case {
         let wrong_path = suspect.filter(|_| !passed);
         let (error, message) = match result {
             Ok(error) if error.is_finite() => (Some(error), None),
-            Ok(_) => (None, Some("the result is not a number".to_owned())),
+            Ok(_) => (None, Some(NOT_A_NUMBER.to_owned())),
             Err(exception) => (None, Some(exception.what().to_owned())),
         };
         KernelCheck { name: self.name.clone(), passed, error, tolerance, wrong_path, message }
@@ -127,8 +129,7 @@ impl Case {
 /// Largest relative error of an output row.
 ///
 /// For 16-bit types it is 16 times the unit roundoff: a block rounds a few times, and some GPU kernels also add partial
-/// sums in 16 bits. In f32, rotation angles and the chunked delta rule lose about three digits. Wrong kernels are off by
-/// a fifth or more (mlx#3887, mlx#4431).
+/// sums in 16 bits. In f32, rotation angles and the chunked delta rule lose about three digits.
 fn tolerance(dtype: Dtype) -> f64 {
     match dtype {
         Dtype::Bfloat16 => 16.0 / 256.0,

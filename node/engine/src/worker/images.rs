@@ -85,7 +85,8 @@ impl SequenceImages {
             return Err(unsupported(format!("{} reads text only", request.model)));
         };
         if request.task == Task::Score {
-            let message = "a prompt with images has no log-probabilities: remove `echo` or the images";
+            let message =
+                "a prompt with images has no log-probabilities: remove `prompt_logprobs` or the images";
             return Err(unsupported(message.to_owned()));
         }
         let is_refused = |image: &PromptImage| !vision.spec.accepts(image.size());

@@ -19,6 +19,7 @@ use pomona_store::{EncoderConfig, ModelFolder, VisionFolder};
 use super::lane::{Drafter, EncoderLane, Lane};
 use crate::checks::canary::Canary;
 use crate::checks::recovery::Recovery;
+use crate::checks::selftest::WrongBlocks;
 use crate::kv::KvSlabs;
 use crate::models::decoder::Decoder;
 use crate::models::draft_model::{DraftLoading, DraftModel};
@@ -42,6 +43,7 @@ pub(crate) struct Loads {
     reserved_bytes: u64,
     /// Models that were unloaded for wrong numbers, and have not been loaded since.
     rejected: BTreeSet<ModelName>,
+    pub(crate) wrong_blocks: WrongBlocks,
 }
 
 #[derive(Debug)]
@@ -138,6 +140,7 @@ impl Loads {
             options: BTreeMap::new(),
             reserved_bytes: 0,
             rejected: BTreeSet::new(),
+            wrong_blocks: WrongBlocks::default(),
         }
     }
 
@@ -218,6 +221,7 @@ impl Loads {
         let options = self.options(&load.model);
         let folder = ModelFolder::open(Path::new(&load.folder))?;
         let backend = self.backend_for(&folder, options.kv_bits)?;
+        self.wrong_blocks.check(&folder, backend.quantizes_kv)?;
         let cost = match &folder.encoder {
             Some(encoder) if encoder.bidirectional.is_some() => RowCost::from(0),
             _ => KvSlabs::of(&folder.config, &backend).cost(),

@@ -92,6 +92,7 @@ impl OwnStatus {
         node.loading = progress.into_iter().filter(|one| !one.is_copy).map(|one| one.model).collect();
         node.dormant = self.supervisor.view().borrow().dormant.keys().cloned().collect();
         node.folder_problem = self.store.folder_problem();
+        node.selftest_problem.clone_from(&self.supervisor.view().borrow().selftest_problem);
         node.illness = self.supervisor.illness().map(|illness| illness.symptom);
         node.prefills = self.supervisor.prefills();
         node.comfort_watts = self.instructions.borrow().comfort;

@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use pomona_common::machine::selftest::FastPath;
+use pomona_common::machine::selftest::{BlockUsers, FastPath};
+use pomona_common::protocol::selftest_problem::{SelftestEffect, SelftestProblem};
 use pomona_common::state_folder::node_entry;
 use serde::{Deserialize, Serialize};
 
@@ -26,13 +27,43 @@ pub struct Record {
 pub enum Outcome {
     Tested {
         switched_off: BTreeSet<FastPath>,
-        /// The first failed checks that no fallback repairs.
+        /// Some failed checks that no fallback repairs, the worst first.
         failures: Vec<String>,
+        /// Names of all checks that gave wrong values.
+        #[serde(default)]
+        wrong: Vec<String>,
     },
     /// The program has no self-test.
     Unsupported,
     /// The test gave no result, for this reason.
     Inconclusive(String),
+}
+
+impl Outcome {
+    pub(crate) fn wrong_checks(&self) -> &[String] {
+        match self {
+            Self::Tested { wrong, .. } => wrong,
+            Self::Unsupported | Self::Inconclusive(_) => &[],
+        }
+    }
+
+    /// `None` if every block is sound, or has a sound fallback.
+    pub(crate) fn problem(&self, is_ignored: bool) -> Option<SelftestProblem> {
+        let found = match self {
+            Self::Tested { failures, .. } => failures.first()?.clone(),
+            Self::Unsupported => "its engine has none".to_owned(),
+            Self::Inconclusive(why) => why.clone(),
+        };
+        let effect = match self.wrong_checks() {
+            [] => SelftestEffect::Unclear,
+            _ if is_ignored => SelftestEffect::Ignored,
+            wrong if wrong.iter().any(|name| BlockUsers::of(name) == BlockUsers::All) => {
+                SelftestEffect::BarsAllModels
+            }
+            _ => SelftestEffect::BarsSomeModels,
+        };
+        Some(SelftestProblem { effect, found })
+    }
 }
 
 /// Everything that the engine's arithmetic depends on.
@@ -102,6 +133,11 @@ impl Record {
 
     pub(super) fn is_conclusive(&self) -> bool {
         !matches!(self.outcome, Outcome::Inconclusive(_))
+    }
+
+    /// Whether an engine would do more without this record.
+    pub(super) fn has_findings(&self) -> bool {
+        !self.switched_off().is_empty() || !self.outcome.wrong_checks().is_empty()
     }
 
     pub(crate) fn protocol(&self) -> u16 {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol::selftest_problem::{SelftestEffect, SelftestProblem};
 use pomona_common::{Failure, GenerationEvent, ModelName, Request};
 use pomona_node_decide::turns::{Activity, RunningRequest, Target, Turns};
 
@@ -101,7 +102,7 @@ impl Node {
     pub(super) fn follow_target(&mut self, now: u64) -> Vec<Effect> {
         let (mut target, awake) = (self.turns.turns.current().clone(), self.machine.awake(now));
         self.review_dormancy(&target, now);
-        target.retain(|model| !self.is_dormant(model));
+        target.retain(|model| !self.is_dormant(model) && !self.computes_wrongly);
         self.loading.retain(|model, _| target.contains(model));
         for model in &target {
             let is_stored = self.stored.iter().any(|record| record.name == *model);
@@ -123,6 +124,9 @@ impl Node {
             uses,
             illness: self.illness(now),
             dormant: self.dormancy.asleep.clone(),
+            selftest_problem: self
+                .computes_wrongly
+                .then(|| SelftestProblem { effect: SelftestEffect::BarsAllModels, found: String::new() }),
             ..NodeFacts::default()
         }
     }

@@ -20,7 +20,7 @@ fn has_own_check(facts: &Facts, item: &Item) -> bool {
         | Topic::Versions
         | Topic::NodeState
         | Topic::Gate => true,
-        Topic::Disk | Topic::ModelsFolder | Topic::Gpu => {
+        Topic::Disk | Topic::ModelsFolder | Topic::Selftest | Topic::Gpu => {
             facts.own.as_ref().is_some_and(|own| item.node == Some(own.id))
         }
         Topic::Network | Topic::Certificate => facts.is_coordinator,

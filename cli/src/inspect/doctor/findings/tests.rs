@@ -169,12 +169,14 @@ fn the_self_test_is_reported_by_its_consequence() {
     let tested = |paths: &[FastPath], failures: &[&str]| Outcome::Tested {
         switched_off: paths.iter().copied().collect(),
         failures: failures.iter().map(ToString::to_string).collect(),
+        wrong: failures.iter().filter(|name| name.starts_with("norm")).map(ToString::to_string).collect(),
     };
     let rope = [FastPath::FusedRope];
     for (outcome, levels, words) in [
         (tested(&[], &[]), &[Level::Good][..], "passed"),
         (tested(&rope, &[]), &[Level::Warning], "fused-rope"),
         (tested(&rope, &["norm/a"]), &[Level::Warning, Level::Bad], "norm/a"),
+        (tested(&[], &["rope/near miss"]), &[Level::Warning], "rope/near miss"),
         (Outcome::Inconclusive("crashed".into()), &[Level::Warning], "crashed"),
         (Outcome::Unsupported, &[Level::Warning], "has none"),
     ] {

@@ -137,6 +137,9 @@ impl Site<'_> {
         if self.node.lacks_engine && !model.digests.is_adopted() {
             return Err(Rejected::NoEngine);
         }
+        if self.node.computes_wrongly && !model.digests.is_adopted() {
+            return Err(Rejected::ComputesWrongly);
+        }
         if self.node.has_adopted_engine && !model.digests.is_adopted() {
             return Err(Rejected::AdoptedEngine);
         }

@@ -50,7 +50,7 @@ impl Site<'_> {
     /// Whether the node could load a model if all others were unloaded.
     pub(crate) fn could_ever_run(&self, model: &ModelRecord) -> bool {
         let has_room = self.memory().is_some_and(|memory| memory.fits(self.need(model)));
-        !self.node.lacks_engine && !self.node.has_adopted_engine && has_room
+        !self.node.lacks_engine && !self.node.computes_wrongly && !self.node.has_adopted_engine && has_room
     }
 
     /// Whether the planned weights exceed the node's memory.

@@ -35,9 +35,17 @@ pub(super) fn name(format: Format) -> String {
     match format {
         None => "dense".to_owned(),
         Some(packing) if packing.mode == Mode::Affine => {
-            format!("{} bits in groups of {}", packing.bits, packing.group_size)
+            format!("{} in groups of {}", kind(packing), packing.group_size)
         }
-        Some(packing) => format!("{:?}", packing.mode).to_lowercase(),
+        Some(packing) => kind(packing),
+    }
+}
+
+/// The start of a format's name, which all sizes of groups share.
+pub(super) fn kind(packing: Packing) -> String {
+    match packing.mode {
+        Mode::Affine => format!("{} bits", packing.bits),
+        mode => format!("{mode:?}").to_lowercase(),
     }
 }
 
