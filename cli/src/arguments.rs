@@ -37,6 +37,7 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand};
 use pomona_common::Effort;
+use pomona_common::plain_text::Encoding;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 
 /// Turns a team's Macs into one inference service.
@@ -371,6 +372,11 @@ pub(crate) struct Run {
 }
 
 /// Lists the efforts in the help, and in completions.
+fn encoding(label: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(label.as_bytes())
+        .ok_or("use a label of https://encoding.spec.whatwg.org, such as windows-1252, macintosh, shift_jis or utf-16le")
+}
+
 fn effort_parser() -> impl TypedValueParser<Value = Effort> {
     PossibleValuesParser::new(Effort::ALL.map(Effort::as_str)).try_map(|word| word.parse::<Effort>())
 }

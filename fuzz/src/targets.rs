@@ -202,7 +202,9 @@ pub(crate) fn configuration(data: &[u8]) {
 }
 
 pub(crate) fn prices(data: &[u8]) {
-    if let Ok(list) = PriceList::parse(data) {
+    if let Ok(text) = pomona_report::sheet::text(data, pomona_common::plain_text::UTF_8)
+        && let Ok(list) = PriceList::parse(&text)
+    {
         for item in [Item::Energy, Item::Rent, Item::Purchase, Item::Output] {
             assert!(list.get(item, "").is_none_or(|price| price.is_finite() && price >= 0.0));
         }

@@ -1,6 +1,8 @@
 //! `chat` and `run` with a terminal, a file or a pipe as their input.
 
 use std::io::{BufRead, BufReader, Seek, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Output, Stdio};
 
 use pomona_tests::{Cluster, MODEL, Machine, programs, root};
@@ -34,10 +36,12 @@ fn run_reads_piped_input_and_chat_leaves_it_alone() {
     let cluster = Cluster::start("echo");
     let (run, chat) =
         (["run", MODEL, "--max-tokens=2", "Summarise"], ["chat", "--max-tokens=2", "Summarise"]);
-    // It stays open and silent until the end of the test.
-    let (silent, _open) = std::io::pipe().unwrap();
-    let mut waiting = cluster.command(&run);
-    let waiting = waiting.stdin(silent).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let spawn = |input: Stdio| {
+        cluster.command(&run).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    // The socket stays open and silent until the end of the test.
+    let (silent, _open) = UnixStream::pair().unwrap();
+    let (waiting, mut slow) = (spawn(OwnedFd::from(silent).into()), spawn(Stdio::piped()));
 
     let mut notes = file_with("One more line of notes.\n".repeat(3000).as_bytes());
     let alone = cluster.command(&chat).stdin(notes.try_clone().unwrap()).output().unwrap();
@@ -51,6 +55,12 @@ fn run_reads_piped_input_and_chat_leaves_it_alone() {
 
     let skipped = waiting.wait_with_output().unwrap();
     assert!(skipped.status.success() && errors(&skipped).contains("stayed silent"), "{skipped:?}");
+
+    let mut said = BufReader::new(slow.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(said.next().unwrap().contains("gets 10 minutes"));
+    slow.stdin.take().unwrap().write_all("A late line.\n".repeat(6000).as_bytes()).unwrap();
+    // Only a prompt with the late lines exceeds the context.
+    assert!(said.any(|line| line.contains("context")) && !slow.wait().unwrap().success());
 }
 
 #[test]

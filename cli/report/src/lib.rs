@@ -4,9 +4,9 @@
 pub mod acceptance;
 mod costs;
 pub mod document;
-pub mod encoding;
 pub mod finance;
 pub mod gate_ticket;
 pub mod options;
 pub mod prices;
+pub mod sheet;
 pub mod ticket;

@@ -7,7 +7,6 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::encoding;
 use rows::{Entry, entries};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,12 +53,9 @@ impl PriceList {
         Some(joules / 3.6e6 * self.get(Item::Energy, "")?)
     }
 
-    /// Reads a file's bytes; an error is one sentence with the cause.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        if encoding::is_workbook(bytes) {
-            return Err("this is a workbook or an archive: save the list as CSV".into());
-        }
-        let text = decode(bytes).replace("\r\n", "\n").replace('\r', "\n");
+    /// Reads a file's text; an error is one sentence with the cause.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let entries = b",;\t|".iter().find_map(|delimiter| entries(&text, *delimiter));
         let entries = entries.ok_or("no row has the headings `item`, `name` and `price`")??;
         let currency = only_currency(&entries)?;
@@ -80,12 +76,6 @@ impl PriceList {
         }
         Ok(Self { prices, currency })
     }
-}
-
-fn decode(bytes: &[u8]) -> String {
-    let (text, used, _) = encoding::detect(bytes).unwrap_or(encoding_rs::UTF_8).decode(bytes);
-    // Mac Roman's euro sign, in a list without the letters that would reveal that encoding.
-    if used == encoding_rs::WINDOWS_1252 { text.replace('Û', "€") } else { text.into_owned() }
 }
 
 fn only_currency(entries: &[Entry]) -> Result<String, String> {

@@ -58,7 +58,7 @@ fn only_a_compacted_month_says_that_its_requests_are_gone() {
 #[test]
 fn costs_follow_from_the_records_and_the_prices() {
     let list = "item,name,price\nenergy,,0.3 €\nrent,,0.2\nrent,rented,0.1\npurchase,,1440\ninput,,1\ncached_input,m,0.1\noutput,,4";
-    let report = report(&PriceList::parse(list.as_bytes()).unwrap());
+    let report = report(&PriceList::parse(list).unwrap());
     assert_eq!(column(&report["machines"], "energy_cost"), json!([6.0, null]));
     assert_eq!(report["cost"][0]["total"], 6.0 + 36.5 + 100.0);
     assert_eq!(report["title"], "Pomona in 2026-12, so far");
@@ -95,7 +95,7 @@ fn an_idle_month_costs_its_rent() {
     let joined =
         Fact::Joined { id: NodeId::from_bits(1), name: "mini".into(), role: MachineRole::Rented, at_s: 0 };
     let summary = SummaryBuilder::new(Month::of(0), vec![joined], [].into()).finish(u64::MAX);
-    let prices = PriceList::parse(b"item,name,price\nrent,,1\npurchase,,360").unwrap();
+    let prices = PriceList::parse("item,name,price\nrent,,1\npurchase,,360").unwrap();
     let report = pomona_report::finance::report(&summary, &prices, &ASSUMPTIONS).json();
     assert_eq!(report["cost"][0]["total"], 31.0 * 24.0);
     assert_eq!(column(&report["rent_buy_or_wait"], "monthly_cost"), json!([0.0, 730.0, 10.0]));
@@ -106,7 +106,7 @@ fn a_providers_minimum_is_booked_once_in_the_month_of_joining() {
     let (id, january_s) = (NodeId::from_bits(1), "2027-01".parse::<Month>().unwrap().seconds().start);
     let joined_s = january_s - 2 * 3600;
     let rents = |minimum: &str, member_hours: u64| {
-        let prices = PriceList::parse(format!("item,name,price\nrent,,1\n{minimum}").as_bytes()).unwrap();
+        let prices = PriceList::parse(&format!("item,name,price\nrent,,1\n{minimum}")).unwrap();
         [joined_s, january_s].map(|at_s| {
             let facts = vec![
                 Fact::Joined { id, name: "mini".into(), role: MachineRole::Rented, at_s: joined_s },
@@ -132,7 +132,7 @@ fn a_providers_minimum_is_booked_once_in_the_month_of_joining() {
 
 #[test]
 fn a_reinstall_within_the_minimum_is_the_same_rental() {
-    let prices = PriceList::parse(b"item,name,price\nrent,,1\nminimum_hours,,24").unwrap();
+    let prices = PriceList::parse("item,name,price\nrent,,1\nminimum_hours,,24").unwrap();
     let rent = |memberships: &[(&str, u64, u64)]| {
         let facts = memberships.iter().zip(1..).flat_map(|(&(name, from_h, until_h), number)| {
             let id = NodeId::from_bits(number);
@@ -153,7 +153,7 @@ fn a_reinstall_within_the_minimum_is_the_same_rental() {
 
 #[test]
 fn notes_name_the_hours_of_rent_and_what_the_options_cannot_judge() {
-    let with_clouds = report(&PriceList::parse(b"item,name,price\nrent,,1").unwrap())["notes"].to_string();
+    let with_clouds = report(&PriceList::parse("item,name,price\nrent,,1").unwrap())["notes"].to_string();
     assert!(with_clouds.contains("from a Mac's joining until it left or its lease ended"), "{with_clouds}");
     assert!(!with_clouds.contains("cannot judge") && !with_clouds.contains("refused"), "{with_clouds}");
 
@@ -183,7 +183,7 @@ fn rented_utilisation_is_capped_at_100_percent() {
 
 #[test]
 fn senders_have_joules_and_costs_also_from_an_older_coordinator() {
-    let prices = PriceList::parse(b"item,name,price\nenergy,,0.3").unwrap();
+    let prices = PriceList::parse("item,name,price\nenergy,,0.3").unwrap();
     let mut sent = json!(summary());
     sent.as_object_mut().unwrap().remove("senders").unwrap();
     let summary = serde_json::from_value(sent).unwrap();

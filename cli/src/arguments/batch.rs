@@ -68,8 +68,11 @@ pub(crate) struct BatchRun {
     /// Instructions for the model, the same for every row.
     #[arg(long, requires = "prompt", allow_hyphen_values = true)]
     pub(crate) system: Option<String>,
-    /// The model; by default the one that `pomona launch` would choose.
-    #[arg(long, short, requires = "prompt")]
+    /// Encoding of the file if it is not UTF-8, such as windows-1252 or macintosh. A byte order mark overrules it.
+    #[arg(long, value_name = "LABEL", value_parser = super::encoding)]
+    pub(crate) encoding: Option<&'static pomona_common::plain_text::Encoding>,
+    /// The model for --prompt; by default the one that `pomona launch` would choose.
+    #[arg(long, short)]
     pub(crate) model: Option<String>,
     /// Longest answer, in tokens. Without it, an answer that reaches 4096 is reported as an error.
     #[arg(long, requires = "prompt", value_parser = value_parser!(u32).range(1..))]

@@ -34,6 +34,9 @@ pub(crate) struct Report {
     /// million tokens elsewhere). The name is a machine or a model, or empty for all.
     #[arg(long)]
     pub(crate) prices: Option<PathBuf>,
+    /// Encoding of the price list if it is not UTF-8, such as windows-1252 or macintosh. A byte order mark overrules it.
+    #[arg(long, requires = "prices", value_name = "LABEL", value_parser = super::encoding)]
+    pub(crate) encoding: Option<&'static pomona_common::plain_text::Encoding>,
     /// Months over which a bought mini is written off.
     #[arg(long, default_value_t = 36, value_parser = value_parser!(u32).range(1..=240))]
     pub(crate) life_months: u32,

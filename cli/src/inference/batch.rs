@@ -24,11 +24,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use parking_lot::Mutex;
+use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
 use pomona_common::BatchEndpoint;
 use pomona_common::limits::JOB_TEXT_CHARS;
+use pomona_common::plain_text::UTF_8;
 use pomona_report::document::printable;
 use pomona_report::prices::PriceList;
+use pomona_report::sheet::SheetError;
 use serde_json::json;
 
 use crate::arguments::{BatchCommand, BatchOutput, BatchRun};
@@ -171,19 +174,17 @@ struct JobFiles {
 impl JobFiles {
     fn write(config: &Config, endpoint: &Endpoint, options: &BatchRun) -> anyhow::Result<Self> {
         let name = || options.file.display().to_string();
-        let mut source = Source::open(File::open(&options.file).with_context(name)?).with_context(name)?;
-        if source.encoding.is_single_byte() {
-            tables::inform(&format!(
-                "{} is read as {}. If it has another encoding, save it as UTF-8.",
-                name(),
-                source.encoding.name()
-            ));
-        }
+        let source = Source::open(&options.file, options.encoding.unwrap_or(UTF_8)).with_context(name)?;
         let temporary = || tempfile::tempfile().context("cannot create a temporary file");
         let requests = temporary()?;
         let Some(template) = &options.prompt else {
-            let route =
-                requests::from_batch_lines(&mut source, BufWriter::new(&requests)).with_context(name)?;
+            let route = requests::from_batch_lines(&source, BufWriter::new(&requests)).with_context(name)?;
+            if let Some(model) = &options.model {
+                anyhow::bail!(
+                    "batch lines name their own model, so leave out --model: `pomona model alias NAME {}` makes it answer the NAME in the file",
+                    shell_word(model)
+                );
+            }
             return Ok(Self { route, requests, rows: None });
         };
         let read_schema = |path: &Path| {
@@ -205,7 +206,7 @@ impl JobFiles {
         };
         let rows = temporary()?;
         let converted =
-            requests::from_rows(&mut source, &prompt, BufWriter::new(&requests), BufWriter::new(&rows));
+            requests::from_rows(&source, &prompt, BufWriter::new(&requests), BufWriter::new(&rows));
         for note in converted.with_context(name)?.notes() {
             tables::inform(&note);
         }
@@ -271,7 +272,7 @@ impl<'a> Delivery<'a> {
         let prices = output
             .prices
             .as_deref()
-            .map(|path| report::read_prices(path).with_context(|| path.display().to_string()));
+            .map(|path| read_prices(path).with_context(|| path.display().to_string()));
         let farewell = Arc::new(Mutex::new(
             "Interrupted. `pomona batch list` shows whether the job was created.".to_owned(),
         ));
@@ -366,6 +367,14 @@ impl<'a> Delivery<'a> {
         let _uninterrupted = self.farewell.lock();
         write_new(path, merge)
     }
+}
+
+/// `--encoding` is that of the job's file, so it is no remedy for a price list.
+fn read_prices(path: &Path) -> anyhow::Result<PriceList> {
+    report::read_prices(path, None).map_err(|error| match error.downcast_ref() {
+        Some(SheetError::NotText(cause)) => anyhow::anyhow!("{cause}: save the file as CSV UTF-8"),
+        _ => error,
+    })
 }
 
 /// `NAME.answers.EXT`, with a number if that exists. Folders in `input` are ignored, as it comes from the cluster.

@@ -10,11 +10,13 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use pomona_admin::usage;
 use pomona_cluster_config::Config;
+use pomona_common::plain_text::{Encoding, UTF_8};
 use pomona_ledger::Month;
 use pomona_report::document::printable;
 use pomona_report::finance;
 use pomona_report::options::Assumptions;
 use pomona_report::prices::PriceList;
+use pomona_report::sheet;
 
 use crate::arguments::{Format, Output, Report};
 use crate::client::admin;
@@ -30,7 +32,9 @@ pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
     }
 
     let prices = match &report.prices {
-        Some(path) => read_prices(path).with_context(|| format!("cannot use {}", path.display()))?,
+        Some(path) => {
+            read_prices(path, report.encoding).with_context(|| format!("cannot use {}", path.display()))?
+        }
         None => PriceList::default(),
     };
     let month = report.month.unwrap_or_else(|| Month::of(pomona_clocks::wall_s()));
@@ -52,9 +56,9 @@ pub(crate) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
     Ok(())
 }
 
-pub(crate) fn read_prices(path: &Path) -> anyhow::Result<PriceList> {
+pub(crate) fn read_prices(path: &Path, encoding: Option<&'static Encoding>) -> anyhow::Result<PriceList> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_PRICE_LIST_BYTES + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= MAX_PRICE_LIST_BYTES, "a price list has 1 MiB at most");
-    PriceList::parse(&bytes).map_err(anyhow::Error::msg)
+    PriceList::parse(&sheet::text(&bytes, encoding.unwrap_or(UTF_8))?).map_err(anyhow::Error::msg)
 }

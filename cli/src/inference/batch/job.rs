@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn accounting_prices_only_the_energy_of_own_machines() {
         let job = job("batch_1", "completed");
-        let prices = PriceList::parse(b"item,name,price\nenergy,,0.25 EUR").unwrap();
+        let prices = PriceList::parse("item,name,price\nenergy,,0.25 EUR").unwrap();
         assert_eq!(
             job.accounting(&prices),
             "tokens    90 in (70 cached), 10 out\nenergy    2000.00 Wh (some machines measure none)\n\

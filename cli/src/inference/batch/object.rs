@@ -64,6 +64,11 @@ impl<'a> Object<'a> {
         }
     }
 
+    /// Whether a member's value is an object or a list.
+    pub(super) fn is_nested(&self, index: usize) -> bool {
+        matches!(self.values[index].first(), Some(&("{" | "[")))
+    }
+
     /// The first token of a member's value.
     pub(super) fn start_of(&self, name: &str) -> Option<&'a str> {
         let index = self.names.iter().position(|known| known == name)?;

@@ -85,7 +85,7 @@ impl<'a> Records<'a> {
                     from = text.len();
                     text.push_str(self.lines.end);
                     let next = self.lines.next_verbatim()?;
-                    text.push_str(&next.with_context(|| unclosed_quote(line))?);
+                    text.push_str(next.with_context(|| unclosed_quote(line))?);
                     ensure!(text.len() <= JOB_LINE_BYTES, unclosed_quote(line));
                 }
             }

@@ -2,13 +2,14 @@
 //!
 //! Each request keeps the line number of its row, so that the cluster's errors name lines of the user's file.
 
-use std::io::{Read, Seek, Write};
+use std::io::Write;
 
-use anyhow::{Context, bail, ensure};
-use encoding_rs::UTF_8;
+use anyhow::{Context, anyhow, bail, ensure};
 use pomona_common::BatchEndpoint;
 use pomona_common::Effort;
 use pomona_common::limits::{JOB_INPUT_BYTES, JOB_LINES};
+use pomona_common::plain_text::{self, UTF_8};
+use pomona_report::document::printable;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -21,6 +22,9 @@ use crate::terminal::format::counted;
 
 /// Without a limit, one answer that repeats itself would hold a slot for hours.
 const DEFAULT_MAX_TOKENS: u32 = 4096;
+
+const NAME_THE_COLUMN: &str =
+    "Line 1 must name the column: above a plain list, add a line `text`, and use --prompt '{text}'";
 
 /// The chat request that each row becomes.
 pub(super) struct Prompt {
@@ -67,7 +71,8 @@ impl Prompt {
 
 /// Reads a JSON Schema, bare or in the wrapper of OpenAI's `json_schema`.
 pub(super) fn parse_schema(bytes: &[u8]) -> anyhow::Result<Value> {
-    let (text, ..) = pomona_report::encoding::detect(bytes)?.decode(bytes);
+    let text =
+        plain_text::decode(bytes, UTF_8).map_err(|error| anyhow!("{error}: save the file as UTF-8"))?;
     let mut schema: Map<String, Value> = serde_json::from_str(&text).context("this is not a JSON object")?;
     if !schema.contains_key("properties")
         && let Some(inner @ Value::Object(_)) = schema.remove("schema")
@@ -90,6 +95,9 @@ pub(super) struct Converted {
     /// Rows without a request.
     skipped: u64,
     first_skipped_line: Option<u64>,
+    first_short_line: Option<u64>,
+    /// Whether the only row has a whole column in each placeholder.
+    is_by_columns: bool,
 }
 
 impl Converted {
@@ -104,13 +112,24 @@ impl Converted {
                 counted(self.skipped, "row")
             ));
         }
+        if let Some(line) = self.first_short_line {
+            notes.push(format!(
+                "warning: line {line} is the first row with fewer cells than the header. If a line break has split it, put that cell in double quotes."
+            ));
+        }
+        if self.is_by_columns {
+            notes.push(
+                "warning: the file has one row, and the prompt's columns hold objects or lists, so this is one question. For a row on each line, pandas needs `to_json(orient=\"records\", lines=True)`."
+                    .to_owned(),
+            );
+        }
         notes
     }
 }
 
 /// Writes a request for each row that has text in the prompt's columns, and the rows file.
-pub(super) fn from_rows<R: Read + Seek, W: Write>(
-    source: &mut Source<R>,
+pub(super) fn from_rows<W: Write>(
+    source: &Source,
     prompt: &Prompt,
     requests: W,
     rows: W,
@@ -144,17 +163,19 @@ struct Conversion<'a, W> {
 
 impl<W: Write> Conversion<'_, W> {
     /// A member that an object lacks is empty, but one that all objects lack is a mistake in the prompt.
-    fn read_jsonl<R: Read + Seek>(&mut self, source: &mut Source<R>) -> anyhow::Result<()> {
+    fn read_jsonl(&mut self, source: &Source) -> anyhow::Result<()> {
         let prompt = self.prompt;
         self.rows.append(&prompt.layout(None))?;
         let mut first_names = None;
         let mut found: Vec<Option<usize>> = Vec::new();
-        let mut lines = source.lines()?;
+        let mut lines = source.lines();
         while let Some(text) = lines.next_filled()? {
             let line = lines.number;
             let at_line = || format!("line {line}");
             let object = Object::parse(&text).with_context(at_line)?;
             let located = prompt.template.locate(&object.names).with_context(at_line)?;
+            let is_nested = |index: &Option<usize>| index.is_some_and(|index| object.is_nested(index));
+            self.converted.is_by_columns = first_names.is_none() && located.iter().all(is_nested);
             found.resize(located.len(), None);
             let mut values = Vec::new();
             for (index, earlier) in located.into_iter().zip(&mut found) {
@@ -169,20 +190,23 @@ impl<W: Write> Conversion<'_, W> {
         Ok(())
     }
 
-    fn read_csv<R: Read + Seek>(&mut self, source: &mut Source<R>) -> anyhow::Result<()> {
+    fn read_csv(&mut self, source: &Source) -> anyhow::Result<()> {
         let prompt = self.prompt;
         let header = Header::find(source, Some(&prompt.template))?;
-        let bound = prompt.template.bind(&header.row.cells)?;
+        let bound = match prompt.template.bind(&header.row.cells) {
+            Err(error) if !header.is_above_table => bail!("{error}. {NAME_THE_COLUMN}"),
+            bound => bound?,
+        };
         self.converted.header_line = Some(header.row.line);
         self.rows.append(&prompt.layout(Some(CsvLayout {
             header: header.row.cells.clone(),
             delimiter: header.delimiter,
             has_sep_line: header.has_sep_line,
             // The output is UTF-8, which Excel recognises only by the mark.
-            has_bom: source.has_bom || source.encoding != UTF_8,
+            has_bom: !source.is_plain_utf8,
             has_crlf: source.has_crlf,
         })))?;
-        header.read_rows(source.lines()?, |row| {
+        self.converted.first_short_line = header.read_rows(source.lines(), |row| {
             let values: Vec<_> = bound.iter().map(|index| row.cells[*index].clone()).collect();
             self.add(row, &values)
         })?;
@@ -209,28 +233,17 @@ impl<W: Write> Conversion<'_, W> {
 }
 
 /// Copies OpenAI's batch lines, and returns their route. The cluster validates them.
-pub(super) fn from_batch_lines<R: Read + Seek>(
-    source: &mut Source<R>,
-    requests: impl Write,
-) -> anyhow::Result<String> {
+pub(super) fn from_batch_lines(source: &Source, requests: impl Write) -> anyhow::Result<String> {
     if !source.is_jsonl {
         let header = Header::find(source, None)?;
-        bail!(needs_prompt(header.row.cells.iter()));
+        ensure!(header.is_above_table, "these are not lines of OpenAI's Batch API. {NAME_THE_COLUMN}");
+        bail!("{}. Line 1 must name the columns", needs_prompt(header.row.cells.iter()));
     }
     let (mut requests, mut route) = (JobFile::new(requests), None);
-    let mut lines = source.lines()?;
+    let mut lines = source.lines();
     while let Some(text) = lines.next_filled()? {
         if route.is_none() {
-            let first = Object::parse(&text).with_context(|| format!("line {}", lines.number))?;
-            let is_request = first.start_of("body") == Some("{");
-            ensure!(is_request, needs_prompt(first.names.iter()));
-            let url = first.start_of("url");
-            route = url.and_then(|url| serde_json::from_str::<String>(url).ok());
-            ensure!(
-                route.is_some(),
-                "line {}: `url` is missing: add one such as \"/v1/chat/completions\"",
-                lines.number
-            );
+            route = Some(route_of(&text).with_context(|| format!("line {}", lines.number))?);
         }
         requests.add_request(lines.number, &text)?;
     }
@@ -238,11 +251,45 @@ pub(super) fn from_batch_lines<R: Read + Seek>(
     route.context("the file is empty")
 }
 
+/// The `url` of a first line. Other forms of requests are named, since no prompt could use them as columns.
+fn route_of(line: &str) -> anyhow::Result<String> {
+    const FORM: &str = r#"{"custom_id": "1", "method": "POST", "url": "URL", "body": {"model": …}}"#;
+    let first = Object::parse(line)?;
+    if first.start_of("body") != Some("{") {
+        for (member, start, what, endpoint) in [
+            (
+                "params",
+                "{",
+                "a request of Anthropic's batches, whose `params` are the `body`",
+                BatchEndpoint::Messages,
+            ),
+            ("messages", "[", "a conversation, whose `messages` belong in the `body`", BatchEndpoint::Chat),
+        ] {
+            let form = FORM.replace("URL", endpoint.path());
+            ensure!(
+                first.start_of(member) != Some(start),
+                "this is {what} of a line in OpenAI's form: write {form}"
+            );
+        }
+        bail!(needs_prompt(first.names.iter()));
+    }
+
+    let url = first.start_of("url").and_then(|url| serde_json::from_str::<String>(url).ok());
+    let url = url.context("`url` is missing: add one such as \"/v1/chat/completions\"")?;
+    let paths = BatchEndpoint::ALL.map(BatchEndpoint::path).join(", ");
+    ensure!(
+        BatchEndpoint::from_path(&url).is_some(),
+        "`url` is `{:.60}`, and must be one of {paths}",
+        printable(&url)
+    );
+    Ok(url)
+}
+
 fn needs_prompt<'a>(columns: impl Iterator<Item = &'a String>) -> String {
     let example = columns.map(|name| name.trim()).filter(|name| !name.is_empty()).last();
     format!(
         "these are not lines of OpenAI's Batch API: say what to ask about each row, as in --prompt 'Summarise: {{{:.60}}}'",
-        pomona_report::document::printable(example.unwrap_or("text"))
+        printable(example.unwrap_or("text"))
     )
 }
 

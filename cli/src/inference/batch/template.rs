@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{bail, ensure};
+use icu_normalizer::ComposingNormalizerBorrowed;
 
 /// Columns that an error message lists.
 const MAX_LISTED: usize = 40;
@@ -95,13 +96,16 @@ impl Template {
     }
 }
 
-/// Columns with exactly this name, or else those that differ only in case and spacing.
+/// Columns with exactly this name, or else those that differ only in case, spacing and the composition of accents.
 fn positions(columns: &[String], name: &str) -> Vec<usize> {
     let exact: Vec<_> = (0..columns.len()).filter(|index| columns[*index] == name).collect();
     if !exact.is_empty() {
         return exact;
     }
-    let folded = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
+    let folded = |text: &str| {
+        let composed = ComposingNormalizerBorrowed::new_nfc().normalize(text);
+        composed.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase()
+    };
     let name = folded(name);
     (0..columns.len()).filter(|index| folded(&columns[*index]) == name).collect::<Vec<_>>()
 }

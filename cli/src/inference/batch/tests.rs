@@ -1,5 +1,4 @@
-use std::io::Cursor;
-
+use pomona_common::plain_text::Encoding;
 use serde_json::Value;
 
 use super::*;
@@ -22,7 +21,7 @@ fn prompt(template: &str, schema: Option<Value>) -> Prompt {
 /// Returns the requests and the rows file.
 fn convert(file: &[u8], prompt: &Prompt) -> anyhow::Result<(String, Vec<u8>)> {
     let (mut requests, mut rows) = (Vec::new(), Vec::new());
-    requests::from_rows(&mut Source::open(Cursor::new(file))?, prompt, &mut requests, &mut rows)?;
+    requests::from_rows(&Source::of(file, UTF_8)?, prompt, &mut requests, &mut rows)?;
     Ok((String::from_utf8(requests)?, rows))
 }
 
@@ -51,6 +50,11 @@ fn answered(file: &[u8], prompt: &Prompt) -> (String, Written) {
     (String::from_utf8(out).unwrap(), written)
 }
 
+fn notes(file: &str, template: &str) -> String {
+    let source = Source::of(file.as_bytes(), UTF_8).unwrap();
+    requests::from_rows(&source, &prompt(template, None), io::sink(), io::sink()).unwrap().notes().concat()
+}
+
 fn answered_text(file: &str, template: &str) -> String {
     answered(file.as_bytes(), &prompt(template, None)).0
 }
@@ -77,13 +81,98 @@ fn other_encodings_come_back_as_marked_utf8() {
     for file in [
         format!("\u{feff}{PLAIN}").into_bytes(),
         utf16(u16::to_le_bytes, &format!("\u{feff}{PLAIN}")),
-        utf16(u16::to_be_bytes, PLAIN),
-        encoding_rs::WINDOWS_1252.encode(PLAIN).0.into_owned(),
-        encoding_rs::MACINTOSH.encode(PLAIN).0.into_owned(),
+        utf16(u16::to_be_bytes, &format!("\u{feff}{PLAIN}")),
     ] {
         let (out, _) = answered(&file, &prompt("{full text}", None));
         assert_eq!(out, format!("\u{feff}{ANSWERED}"), "{file:?}");
     }
+}
+
+#[test]
+fn a_file_without_a_mark_is_utf8_unless_its_encoding_is_named() {
+    for (label, text) in [
+        ("windows-1252", "Grüße aus Köln"),
+        ("macintosh", "it’s “fine”"),
+        ("windows-1250", "Zażółć gęślą jaźń"),
+        ("shift_jis", "やかんが漏れた"),
+    ] {
+        let (encoding, table) =
+            (Encoding::for_label(label.as_bytes()).unwrap(), format!("n;t\r\n1;{text}\r\n"));
+        let file = encoding.encode(&table).0;
+        let error = convert(&file, &prompt("{t}", None)).unwrap_err().to_string();
+        assert!(["line 2", "CSV UTF-8", "--encoding"].iter().all(|words| error.contains(words)), "{error}");
+
+        let (source, mut requests) = (Source::of(&file, encoding).unwrap(), Vec::new());
+        requests::from_rows(&source, &prompt("{t}", None), &mut requests, &mut Vec::new()).unwrap();
+        assert!(String::from_utf8(requests).unwrap().contains(text) && !source.is_plain_utf8, "{label}");
+    }
+}
+
+#[test]
+fn a_huge_file_is_refused_by_its_length() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(6 << 30).unwrap();
+    let error = Source::open(file.path(), UTF_8).err().unwrap().to_string();
+    assert_eq!(error, "a job has at most 200 MiB: split the file");
+}
+
+#[test]
+fn markdowns_rule_is_no_row_but_a_row_of_dashes_is() {
+    for (file, rows) in [
+        ("| n | t |\n|---|:-:|\n| 1 | a |\n| 2 | b |\n", 2),
+        (" n | t\n---+---\n 1 | a\n", 1),
+        ("n,t\n-,-\n1,a\n", 2),
+        ("n|t\n1|a\n-|-\n", 2),
+    ] {
+        assert_eq!(answered(file.as_bytes(), &prompt("{t}", None)).1.rows, rows, "{file}");
+        assert_eq!(notes(file, "{t}"), "", "{file}");
+    }
+    let error =
+        convert(b"| n | t |\n|-|-|\n| 1 | a \\| b |\n", &prompt("{t}", None)).unwrap_err().to_string();
+    assert!(error.contains("line 3: 5 cells"), "{error}");
+}
+
+#[test]
+fn rows_that_may_be_misread_run_with_a_warning() {
+    for (file, words) in [
+        ("n,t,u\n1,a,\n2,Sweet\nand soft,5\n", Some("warning: line 3 is the first row with fewer cells")),
+        (r#"{"n":{"0":1,"1":2},"t":{"0":"a","1":"b"}}"#, Some("lines=True")),
+        (r#"{"t":["a","b"]}"#, Some("lines=True")),
+        ("n,t,u\n1,a,\n", None),
+        ("{\"t\":{\"a\":1}}\n{\"t\":{\"a\":2}}\n", None),
+        (r#"{"t":"a","n":{"0":1}}"#, None),
+    ] {
+        let notes = notes(file, "{t}");
+        assert!(words.map_or(notes.is_empty(), |words| notes.contains(words)), "{file}: {notes}");
+    }
+}
+
+#[test]
+fn a_column_is_found_however_its_accents_are_composed() {
+    let (composed, decomposed) = ("gr\u{f6}\u{df}e", "gro\u{308}\u{df}e");
+    for (column, name) in [(composed, decomposed), (decomposed, composed)] {
+        let out = answered_text(&format!("n,{column}\n1,a\n"), &format!("{{{name}}}"));
+        assert_eq!(out, format!("n,{column},answer,error\n1,a,a,\n"));
+    }
+}
+
+#[test]
+fn other_forms_of_lines_are_named_with_the_form_that_is_needed() {
+    for (file, words) in [
+        ("Why do apples fall?\nWhy, then, do pears?\n", &["Line 1 must name the column", "'{text}'"][..]),
+        (r#"{"custom_id":"a","params":{"model":"m"}}"#, &["Anthropic's", r#""url": "/v1/messages""#]),
+        (r#"{"messages":[{"role":"user"}]}"#, &["`messages`", r#""url": "/v1/chat/completions""#]),
+        (
+            "\n{\"url\":\"/chat/completions\",\"body\":{}}",
+            &["line 2: `url` is `/chat/completions`", "/v1/chat"],
+        ),
+    ] {
+        let source = Source::of(file.as_bytes(), UTF_8).unwrap();
+        let error = format!("{:#}", requests::from_batch_lines(&source, io::sink()).unwrap_err());
+        assert!(words.iter().all(|words| error.contains(words)) && !error.contains("Summarise"), "{error}");
+    }
+    let error = convert(b"Why do apples fall?\nWhy?\n", &prompt("{question}", None)).unwrap_err().to_string();
+    assert!(error.contains("Line 1 must name the column"), "{error}");
 }
 
 #[test]
@@ -116,7 +205,7 @@ fn bad_files_name_the_cause_and_the_line() {
         (b"t,n\na,1\n\n\"b,2\nc,3\n", "line 4: a quote opens"),
         (b"n,t\n1,\"a\n2,b\n3,\"c\"\n", "line 2: a quote opens"),
         (b"t\n\xc3\xa4\xc3\xb6\n\xe9\n", "line 3 is not UTF-8"),
-        (b"t,n\na\0b\n", "line 2 is not text"),
+        (b"t,n\na\0b\n", "line 2 is not UTF-8 text"),
         (b"[\n {\"t\": 1}\n]", "JSON array"),
         (b"{\"t\":1}\n\n{\"t\":\n", "line 3: not a complete JSON object"),
         (b"{\"u\":1}\n{\"v\":1}\n", "no column `t`; the columns are: u"),
@@ -181,9 +270,7 @@ fn rows_without_text_keep_their_place_and_have_no_request() {
         let (out, written) = answered(file.as_bytes(), &prompt);
         assert_eq!(out, expected);
         assert_eq!((written.empty, written.errors), (skipped, 0));
-        let mut source = Source::open(Cursor::new(file)).unwrap();
-        let converted = requests::from_rows(&mut source, &prompt, io::sink(), io::sink());
-        let notes = converted.unwrap().notes().concat();
+        let notes = notes(file, template);
         assert!(notes.contains(&format!("empty in {skipped} rows")), "{notes}");
     }
 }
@@ -247,13 +334,13 @@ fn batch_lines_pass_through_and_their_results_merge_in_order() {
     let [a, b, c] = ["a", "b", "c"].map(line);
     let copy = |file: &str| {
         let mut copy = Vec::new();
-        let route = requests::from_batch_lines(&mut Source::open(Cursor::new(file))?, &mut copy)?;
+        let route = requests::from_batch_lines(&Source::of(file.as_bytes(), UTF_8)?, &mut copy)?;
         anyhow::Ok((route, String::from_utf8(copy)?))
     };
     let file = format!("{a}\n{b}{c}");
     assert_eq!(copy(&file).unwrap(), ("/v1/embeddings".to_owned(), file.clone()));
     for other in ["id,note\n1,a\n", "{\"note\": 1}"] {
-        assert!(copy(other).unwrap_err().to_string().contains("--prompt 'Summarise: {note}'"));
+        assert!(format!("{:#}", copy(other).unwrap_err()).contains("--prompt 'Summarise: {note}'"));
     }
     for (order, expected) in [(file.as_str(), format!("{a}{b}{c}")), ("", format!("{a}{c}{b}"))] {
         let mut out = Vec::new();

@@ -1,15 +1,19 @@
 //! Reads standard input that is no terminal, within limits of size and time.
 
+use std::fs::File;
 use std::io::{self, BufRead, ErrorKind, IsTerminal, Read};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use pomona_common::limits::PROMPT_TEXT_BYTES;
+use pomona_common::plain_text::{self, UTF_8};
 
 use crate::terminal::tables;
 
-/// Wait for the first byte. Many programs leave their children a pipe that they never write to or close.
+/// Wait for a socket's first byte, and for a pipe's end before the user is told of the wait.
 const SILENCE: Duration = Duration::from_secs(5);
 /// Wait for the end: a build's log takes minutes, and `tail -f` never ends.
 const END_TIMEOUT: Duration = Duration::from_secs(600);
@@ -23,14 +27,28 @@ pub(super) fn before(message: String) -> anyhow::Result<String> {
     if io::stdin().is_terminal() {
         return Ok(message);
     }
-    let input = Reader::start(io::stdin()).finish(SILENCE, END_TIMEOUT)?;
-    Ok(joined(&input, message))
+    let reader = Reader::start(io::stdin());
+    if is_socket(io::stdin()) && reader.is_silent(SILENCE) {
+        tables::inform(&format!(
+            "warning: standard input stayed silent for {} s, so only the message is sent. --stdin waits for \
+             a slow command, and `< /dev/null` skips this wait",
+            SILENCE.as_secs()
+        ));
+        return Ok(message);
+    }
+    Ok(joined(&reader.finish(SILENCE, END_TIMEOUT)?, message))
+}
+
+/// A shell's `|` makes a pipe. Node and other programs give their children a socket, and often never write to it.
+fn is_socket(input: impl AsFd) -> bool {
+    let metadata = input.as_fd().try_clone_to_owned().and_then(|input| File::from(input).metadata());
+    metadata.is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
 /// Puts all of an input before a message, which may be empty. The user has asked for the wait, so it has no limit.
 pub(super) fn whole(input: impl Read, message: String) -> anyhow::Result<String> {
     let bytes = read_to_limit(input, &sync_channel(1).0).context(UNREADABLE)?;
-    let prompt = joined(&text(bytes)?, message);
+    let prompt = joined(&text(&bytes)?, message);
     ensure!(!prompt.is_empty(), "standard input is empty, and there is no message");
     Ok(prompt)
 }
@@ -47,7 +65,7 @@ fn joined(input: &str, message: String) -> String {
 pub(super) fn line(input: impl BufRead) -> anyhow::Result<Option<String>> {
     let mut bytes = Vec::new();
     input.take(READ_LIMIT).read_until(b'\n', &mut bytes).context(UNREADABLE)?;
-    Ok(text(bytes)?.lines().next().map(str::to_owned))
+    Ok(text(&bytes)?.lines().next().map(str::to_owned))
 }
 
 /// A thread that reads an input to its end. It is not joined: a read from a silent pipe never returns.
@@ -68,27 +86,26 @@ impl Reader {
         Self { begun, ended }
     }
 
-    /// Returns an empty text for an input that stays silent.
-    fn finish(self, silence: Duration, end_timeout: Duration) -> anyhow::Result<String> {
-        if self.begun.recv_timeout(silence).is_err() {
+    fn is_silent(&self, wait: Duration) -> bool {
+        self.begun.recv_timeout(wait).is_err()
+    }
+
+    /// Waits for the whole input. A question about a log must not be answered without it.
+    fn finish(self, quiet_wait: Duration, end_timeout: Duration) -> anyhow::Result<String> {
+        let minutes = end_timeout.as_secs() / 60;
+        let outcome = self.ended.recv_timeout(quiet_wait).or_else(|_| {
             tables::inform(&format!(
-                "warning: standard input stayed silent for {} s, so only the message is sent. --stdin waits for \
-                 a slow command, and `< /dev/null` skips this wait",
-                silence.as_secs()
+                "waiting: standard input has not ended yet, and gets {minutes} minutes; `< /dev/null` sends the message alone"
             ));
-            return Ok(String::new());
-        }
-        let outcome = self.ended.recv_timeout(silence).or_else(|_| {
-            tables::inform("waiting: standard input has not ended yet");
             self.ended.recv_timeout(end_timeout)
         });
         let bytes = outcome.ok().with_context(|| {
             format!(
-                "standard input did not end within {} minutes: --stdin waits without a limit",
-                end_timeout.as_secs() / 60
+                "standard input did not end within {minutes} minutes, so nothing was sent: --stdin waits without a \
+                 limit, and `< /dev/null` sends the message alone"
             )
         })?;
-        text(bytes.context(UNREADABLE)?)
+        text(&bytes.context(UNREADABLE)?)
     }
 }
 
@@ -111,16 +128,17 @@ fn read_to_limit(input: impl Read, begin: &SyncSender<()>) -> io::Result<Vec<u8>
     }
 }
 
-fn text(bytes: Vec<u8>) -> anyhow::Result<String> {
-    const NO_TEXT: &str = "standard input is not UTF-8 text: convert it, or attach a picture with --image";
-    ensure!(!bytes.contains(&0), NO_TEXT);
+fn text(bytes: &[u8]) -> anyhow::Result<String> {
     // Before decoding, because the limit may have cut a character.
     ensure!(
         bytes.len() <= PROMPT_TEXT_BYTES,
         "standard input has more than the {} MiB that a prompt may have: send a part of it",
         PROMPT_TEXT_BYTES >> 20
     );
-    String::from_utf8(bytes).ok().context(NO_TEXT)
+    let text = plain_text::decode(bytes, UTF_8).map_err(|error| {
+        anyhow!("standard input's {error}: convert it to UTF-8, or attach a picture with --image")
+    })?;
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]
@@ -155,12 +173,26 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_pipe_is_skipped() {
+    fn a_socket_may_be_silent() {
         for is_nonblocking in [false, true] {
             let (input, _open) = UnixStream::pair().unwrap();
             input.set_nonblocking(is_nonblocking).unwrap();
-            assert_eq!(Reader::start(input).finish(SHORT, LONG).unwrap(), "");
+            assert!(is_socket(&input) && Reader::start(input).is_silent(SHORT));
         }
+        assert!(!Reader::start(&b"log"[..]).is_silent(LONG));
+    }
+
+    #[test]
+    fn a_silent_pipe_is_awaited_and_then_an_error() {
+        let (input, _open) = io::pipe().unwrap();
+        assert!(!is_socket(&input));
+        let error = Reader::start(input).finish(SHORT, SHORT).unwrap_err().to_string();
+        assert!(error.contains("nothing was sent") && error.contains("< /dev/null"), "{error}");
+    }
+
+    #[test]
+    fn a_byte_order_mark_decides_the_encoding() {
+        assert_eq!(whole(&b"\xff\xfe\xe9\0"[..], String::new()).unwrap(), "é");
     }
 
     #[test]
@@ -175,7 +207,7 @@ mod tests {
     fn endless_and_binary_inputs_are_refused() {
         assert!(refusal(io::repeat(b'y')).contains("8 MiB"));
         assert!(refusal(io::Cursor::new("é".repeat(PROMPT_TEXT_BYTES))).contains("8 MiB"));
-        assert!(refusal(io::repeat(0)).contains("not UTF-8 text"));
+        assert!(refusal(io::repeat(0).take(100)).contains("not UTF-8 text"));
         assert!(refusal(&b"caf\xe9"[..]).contains("not UTF-8 text"));
         let endless = line(io::BufReader::new(io::repeat(b'y')));
         assert!(endless.unwrap_err().to_string().contains("8 MiB"));
