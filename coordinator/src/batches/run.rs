@@ -23,6 +23,7 @@ mod schedule;
 mod shares;
 mod stall;
 mod usage;
+mod versions;
 mod window;
 
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::net::TcpStream;
 
-use pomona_tests::batches::{Client, FORM_HEAD, FORM_TYPE, blobs, input, text_of};
+use pomona_tests::batches::{Client, FORM_HEAD, FORM_TYPE, blobs, has_ended, id_of, input, text_of};
 use pomona_tests::{Machine, SOON, eventually};
 use serde_json::{Value, json};
 
@@ -57,12 +57,24 @@ fn bad_messages(client: Client<'_>) {
     let request = |id: &str, params: Value| json!({ "custom_id": id, "params": params });
     let mut too_hot = chat(1);
     too_hot["temperature"] = 9.into();
-    for (second, cause) in [(request("a", chat(1)), "custom_id"), (request("b", too_hot), "temperature")] {
-        let body = json!({ "requests": [request("a", chat(0)), second] });
-        let (status, answer) = client.call("POST", "/v1/messages/batches", &body);
+    let mut unknown = chat(1);
+    unknown["model"] = "no-such-model".into();
+    let create =
+        |requests: Value| client.call("POST", "/v1/messages/batches", &json!({ "requests": requests }));
+    for (first, second, cause) in [
+        (chat(0), request("a", chat(1)), "custom_id"),
+        (chat(0), request("b", unknown), "no-such-model"),
+        (too_hot.clone(), request("b", too_hot.clone()), "temperature"),
+    ] {
+        let (status, answer) = create(json!([request("a", first), second]));
         let message = answer["error"]["message"].as_str().unwrap_or_default();
-        assert!(status == 400 && message.contains("requests.1") && message.contains(cause), "{answer}");
+        assert!(status == 400 && message.contains("requests.") && message.contains(cause), "{answer}");
     }
+
+    let id = id_of(&create(json!([request("a", chat(0)), request("b", too_hot)])).1);
+    let counts = client.wait_for(&id, has_ended)["request_counts"].take();
+    assert_eq!((&counts["succeeded"], &counts["errored"]), (&json!(1), &json!(1)), "{counts}");
+    assert!(client.download(&format!("/v1/messages/batches/{id}/results")).contains("temperature"));
 }
 
 fn bad_lines(client: Client<'_>) {

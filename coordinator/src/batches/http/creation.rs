@@ -69,7 +69,12 @@ pub(super) async fn from_file(call: &Call, body: Body) -> Result<Response, Error
     let mut input = call.service.blobs.open(&file.blob).await?;
     let (backend, key, endpoint) = (call.service.backend.clone(), call.owner.key(), spec.endpoint);
     let validation = call.run_validation(move || {
-        check_lines(&backend, key, |check| pomona_batch::validate(&mut input, Some(endpoint), check))
+        check_lines(
+            &backend,
+            key,
+            |_| false,
+            |check| pomona_batch::validate(&mut input, Some(endpoint), check),
+        )
     });
     let input = match validation.await? {
         Ok(valid) => {
@@ -81,7 +86,8 @@ pub(super) async fn from_file(call: &Call, body: Body) -> Result<Response, Error
     submit(call, attempt, spec, input).await
 }
 
-/// `POST /v1/messages/batches`. Invalid requests refuse the whole batch.
+/// `POST /v1/messages/batches`. As at Anthropic, a request with invalid parameters gets an error as its result. Only a
+/// malformed request, an unknown or forbidden model, or a batch without any valid request refuses the whole batch.
 pub(super) async fn from_body(call: &Call, body: Body) -> Result<Response, Error> {
     MESSAGES_LIMIT.check(upload::announced_bytes(&call.headers)?)?;
     let state = call.current_for_creation().await?;
@@ -95,7 +101,7 @@ pub(super) async fn from_body(call: &Call, body: Body) -> Result<Response, Error
     let (backend, key) = (call.service.backend.clone(), call.owner.key());
     let validation = call.run_validation(move || {
         let mut input = received.reader()?;
-        let outcome = check_lines(&backend, key, |check| {
+        let outcome = check_lines(&backend, key, fails_alone, |check| {
             pomona_batch::convert_anthropic(&mut input, &mut converted, check)
         })?;
         Ok(outcome.map(|valid| (valid, converted)))
@@ -158,28 +164,45 @@ async fn submit(
     jobs::respond(call, &call.known(), &id.public(call.dialect))
 }
 
-/// Runs a reader of `pomona_batch` with the API's own checks of each line.
+/// Whether a line with this status gets its error at once when it runs. A line with a forbidden or unknown model would wait.
+fn fails_alone(status: StatusCode) -> bool {
+    matches!(status, StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE)
+}
+
+/// Runs a reader of `pomona_batch` with the API's own checks of each line. Lines whose status `is_tolerated` pass, if any
+/// other line is valid.
 fn check_lines(
     backend: &CoordinatorBackend,
     key: Option<KeyId>,
+    is_tolerated: fn(StatusCode) -> bool,
     read: impl FnOnce(Check<'_>) -> io::Result<Result<Summary, Vec<Fault>>>,
 ) -> io::Result<Result<ValidInput, Vec<Fault>>> {
-    let mut models = BTreeSet::new();
-    let outcome = read(&mut |request: &Request<'_>| match check_line(
-        backend,
-        key,
-        request.endpoint,
-        request.body.as_bytes(),
-    ) {
-        Ok(model) => {
-            models.insert(model);
-            Ok(())
+    let (mut models, mut tolerated, mut number, mut has_valid_line) = (BTreeSet::new(), Vec::new(), 0, false);
+    let outcome = read(&mut |request: &Request<'_>| {
+        number += 1;
+        let reply = match check_line(backend, key, request.endpoint, request.body.as_bytes()) {
+            Ok(model) => {
+                has_valid_line = true;
+                models.insert(Some(model));
+                return Ok(());
+            }
+            Err(reply) => reply,
+        };
+        let fault = Fault::new(reply.code, reply.parameter.as_deref(), reply.message.as_str());
+        if !is_tolerated(reply.status) {
+            return Err(fault);
         }
-        Err(reply) => Err(Fault::new(reply.code, reply.parameter.as_deref(), reply.message.as_str())),
+        // The job's one model answers every line, so it must not stand in for another name.
+        models.insert(pomona_api::find_model(backend, &request.model).ok().map(|(model, _)| model.name));
+        if tolerated.len() < limits::JOB_FAULTS {
+            tolerated.push(Fault { line: Some(number), ..fault });
+        }
+        Ok(())
     })?;
-    Ok(outcome.map(|summary| ValidInput {
-        lines: summary.lines,
-        model: models.pop_first().filter(|_| models.is_empty()),
+
+    Ok(outcome.and_then(|summary| {
+        let model = models.pop_first().flatten().filter(|_| models.is_empty());
+        if has_valid_line { Ok(ValidInput { lines: summary.lines, model }) } else { Err(tolerated) }
     }))
 }
 

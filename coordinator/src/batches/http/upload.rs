@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use futures_util::{Stream, StreamExt, stream};
 use multer::{Field, Multipart};
 use pomona_api::fields;
@@ -108,7 +110,8 @@ pub(super) async fn read_form(
             texts.insert(key, Value::from(text));
         } else if name.is_none() {
             let sent = field.file_name().filter(|name| !name.is_empty());
-            name = Some(sent.unwrap_or(DEFAULT_NAME).to_owned());
+            let sent = sent.unwrap_or(DEFAULT_NAME);
+            name = Some(encoded_word(sent).unwrap_or_else(|| sent.to_owned()));
             copy_file(field, &buffered, limit, sink).await?;
         } else {
             return Err(fields::out_of_range("file", "sent once: upload each file by itself").into());
@@ -118,6 +121,12 @@ pub(super) async fn read_form(
         name: name.ok_or_else(|| fields::missing("file"))?,
         expires_after_s: parameters::upload_lifetime_s(&texts)?,
     })
+}
+
+/// .NET, and so PowerShell, sends a name beyond ASCII as mail headers have it (RFC 2047).
+fn encoded_word(name: &str) -> Option<String> {
+    let digits = name.strip_prefix("=?utf-8?B?")?.strip_suffix("?=")?;
+    String::from_utf8(STANDARD.decode(digits).ok()?).ok()
 }
 
 async fn copy_file(
@@ -230,6 +239,16 @@ mod tests {
             let (form, stored) = read(body(&(parts.concat() + END), chunk_bytes, false)).await.unwrap();
             assert_eq!((form.name.as_str(), form.expires_after_s), ("nächte.jsonl", Some(3600)));
             assert_eq!(stored, content.as_bytes());
+        }
+    }
+
+    #[tokio::test]
+    async fn powershells_file_name_is_decoded_and_a_lookalike_stays() {
+        for (sent, name) in
+            [("=?utf-8?B?Z3LDtsOfZSAxLmpzb25s?=", "größe 1.jsonl"), ("=?utf-8?B?!?=", "=?utf-8?B?!?=")]
+        {
+            let form = text("purpose", "batch") + &text(&format!("file\"; filename=\"{sent}"), "{}") + END;
+            assert_eq!(read(body(&form, 4096, false)).await.unwrap().0.name, name);
         }
     }
 

@@ -106,7 +106,7 @@ async fn attempt(context: &Arc<Context>, id: BatchId) -> Result<(), RunError> {
                 }
                 Some(results::lost_outcome())
             }
-            lines => lines?.send(&mut recorder).await?.map(JobOutcome::Failed),
+            lines => lines?.ok_or(RunError::Outdated)?.send(&mut recorder).await?.map(JobOutcome::Failed),
         },
     };
     let job = recorder.close().await?;

@@ -24,7 +24,8 @@ use super::queue::{Line, Queue};
 use super::recorder::Recorder;
 use super::schedule::{due_outcome, job_error};
 use super::stall::{self, Signs};
-use super::window;
+use super::versions::Versions;
+use super::{recovery, window};
 use crate::batches::kept_model::kept_model;
 use crate::batches::waiting;
 use crate::dispatch::REPLICA_TIMEOUT;
@@ -59,6 +60,8 @@ pub(super) struct Lines {
     input: Arc<Mutex<File>>,
     entries: Vec<Entry>,
     models: Vec<String>,
+    /// The versions of those at the load, which all lines of this run have.
+    versions: Versions,
     queue: Queue,
     gpu_waits: GpuWaits,
     running: JoinSet<Result<Attempt, RunError>>,
@@ -79,25 +82,45 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// Indexes the input, and queues the lines that no segment has.
-    pub(super) async fn load(context: &Arc<Context>, id: BatchId, job: &JobRecord) -> Result<Self, RunError> {
+    /// Indexes the input, and queues the lines that no segment has. `None` if segments with outdated vectors were dropped,
+    /// which changes the job's record.
+    pub(super) async fn load(
+        context: &Arc<Context>,
+        id: BatchId,
+        job: &JobRecord,
+    ) -> Result<Option<Self>, RunError> {
         let mut input = context.blobs.open(job.input.as_ref().ok_or(RunError::Outdated)?).await?;
         let mut segments = Vec::new();
         for segment in &job.segments {
-            segments.push(context.blobs.open(&segment.blob).await?);
+            segments.push((segment.blob, context.blobs.open(&segment.blob).await?));
         }
+        let (backend, spec) = (context.backend.clone(), job.spec.clone());
         let read = context.pass(move || {
             let index = Index::build(&mut input)?;
-            let mut done = BTreeSet::new();
-            for mut segment in segments {
-                done.extend(pomona_batch::scan(&mut segment)?.iter().map(|line| line.index));
+            let versions = Versions::current(&backend, &spec, &index.models);
+            let (mut done, mut kept, mut outdated) = (BTreeSet::new(), Vec::new(), Vec::new());
+            for (blob, mut segment) in segments {
+                let lines = pomona_batch::scan(&mut segment)?;
+                done.extend(lines.iter().map(|line| line.index));
+                if versions.has_outdated(&mut segment, &lines, &index.entries)? {
+                    outdated.push(blob);
+                } else {
+                    kept.push(segment);
+                }
             }
             let open = index.order.iter().filter(|line| !done.contains(*line));
             let queue = Queue::new(open.map(|&line| (line, index.entries[line as usize].model)));
-            Ok((input, index, queue))
+            Ok((input, index, queue, versions, kept, outdated))
         });
-        let (input, index, queue) = read.await?;
-        Ok(Self {
+        let (input, index, queue, versions, kept, outdated) = read.await?;
+        if !outdated.is_empty() {
+            let lines = recovery::drop_segments(context, (id, job), outdated, kept).await?;
+            let batch = id.public(job.spec.dialect);
+            tracing::info!(batch, lines, "the model of a batch was updated, so its finished lines run again");
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            versions,
             context: context.clone(),
             id,
             number: job.number,
@@ -116,7 +139,7 @@ impl Lines {
             last_result: Duration::ZERO,
             refusal: None,
             failure: None,
-        })
+        }))
     }
 
     /// Returns the error that fails the whole job, if any. Lines that still run then are cancelled.
@@ -159,7 +182,11 @@ impl Lines {
         let is_due =
             job.is_none_or(|job| job.status.has_ended() || due_outcome(job, window_now_s()).is_some());
         let is_done = self.queue.is_empty() && self.gpu_waits.is_empty() && self.running.is_empty();
-        is_due || self.failure.is_some() || is_done
+        is_due || self.failure.is_some() || is_done || self.is_outdated()
+    }
+
+    fn is_outdated(&self) -> bool {
+        Versions::current(&self.context.backend, &self.spec, &self.models).replace(&self.versions)
     }
 
     /// Starts the next line, if there is one and it is this job's turn.
@@ -249,7 +276,9 @@ impl Lines {
                 None
             }
         };
-        if let Some(result) = result {
+        // The line may have met either version, and the job is about to start again.
+        if let Some(mut result) = result.filter(|_| !self.is_outdated()) {
+            self.versions.stamp(line.model, &mut result);
             self.gpu_waits.on_result(line).into_iter().for_each(|waiting| self.queue.add(waiting));
             self.last_result = now;
             if !self.queue.is_held(now) {

@@ -1,9 +1,9 @@
-//! Takes lost segments out of a job, as after a restore, so that their lines run again.
+//! Takes segments out of a job, so that their lines run again: lost ones, as after a restore, and outdated ones.
 
 use std::fs::File;
 use std::io;
 
-use pomona_common::BatchId;
+use pomona_common::{BatchId, BlobRef};
 use pomona_decide::{BatchCommand, ClusterState, JobRecord, JobTotals, LostSegments};
 
 use super::context::{Context, RunError};
@@ -48,14 +48,24 @@ pub(super) async fn drop_lost_segments(
     if lost.is_empty() {
         return Ok(false);
     }
+    let (lines, batch) = (drop_segments(context, (id, job), lost, kept).await?, id.public(job.spec.dialect));
+    tracing::warn!(batch, lines, "results of a batch are lost, so their lines run again");
+    Ok(true)
+}
+
+/// `kept` are all other segments of the job. Returns the number of lines that run again.
+pub(super) async fn drop_segments(
+    context: &Context,
+    (id, job): (BatchId, &JobRecord),
+    lost: Vec<BlobRef>,
+    kept: Vec<File>,
+) -> Result<u32, RunError> {
     let state = context.replica().known();
     let totals = context.pass(move || totals_of(kept, &state)).await?;
     let lines = job.totals.lines().saturating_sub(totals.lines());
     let command = LostSegments { job: id, sealed: job.sealed, lost, totals };
     context.propose(BatchCommand::DropSegments(command)).await?;
-    let batch = id.public(job.spec.dialect);
-    tracing::warn!(batch, lines, "results of a batch are lost, so their lines run again");
-    Ok(true)
+    Ok(lines)
 }
 
 fn totals_of(segments: Vec<File>, state: &ClusterState) -> io::Result<JobTotals> {
