@@ -36,8 +36,8 @@ use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::gguf::Gguf;
 use pomona_store::text::tokenizer_subfiles;
 use pomona_store::{
-    ENCODER_SIDECARS, ENCODER_SUBFILES, ModelFolder, Provenance, StoreError, TEMPLATE_SIDECARS, import, mtp,
-    normalize_encoder,
+    ENCODER_SIDECARS, ENCODER_SUBFILES, ModelFolder, Modelfile, Provenance, StoreError, TEMPLATE_SIDECARS,
+    import, mtp, normalize_encoder,
 };
 use pomona_text::{ModelText, TemplateError};
 use tokio_util::sync::CancellationToken;
@@ -46,13 +46,13 @@ pub(crate) use self::download::Opened;
 pub use self::download::RANGE_BYTES;
 use self::download::{Downloads, length};
 pub use self::hub::{Hub, Snapshot};
-pub use self::local::{Homes, locate};
+pub use self::local::{Homes, Located, locate};
 pub use self::partials::{partial_downloads, remove_partial_downloads, remove_stored, withdraw_next_version};
 pub use self::retry::Retries;
 pub use self::search::{Hit, Preview, PreviewConfig};
 pub use self::source::HubSource;
 use self::staging::{Staging, check_disk, check_volume, is_resumable};
-pub use self::template::broken_template;
+pub use self::template::template_warning;
 pub use self::wheel::{Index, Wheel};
 use crate::store::{NameCollision, check_name, next_folder, record, unpack_folder};
 
@@ -273,6 +273,16 @@ impl Puller {
         file: &Path,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
+        self.import_gguf_with(name, file, &Modelfile::default(), progress)
+    }
+
+    fn import_gguf_with(
+        &self,
+        name: &ModelName,
+        file: &Path,
+        modelfile: &Modelfile,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<ModelRecord, PullError> {
         // A damaged file costs an interrupted download of that name nothing.
         let gguf = Gguf::open(file)?;
         // Converted weights are at least as large.
@@ -281,6 +291,7 @@ impl Puller {
             staging.retain(|_| false)?;
             import::import_gguf(file, &staging.path)?;
             normalize_encoder(&staging.path, &Provenance::of_path(file, name.as_str()))?;
+            modelfile.write_into(&staging.path)?;
             self.settle(name, staging, None, progress)
         })
     }

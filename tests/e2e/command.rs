@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, greedy, post_to, programs};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::coordinators::founder;
 
@@ -82,6 +82,40 @@ fn a_model_that_the_engine_cannot_load_is_not_stored() {
     assert!(!ok && errors.contains("cannot load") && errors.contains("1600"), "{errors}");
     let (_, listed, _) = machine.pomona(&["model", "list"]);
     assert!(listed.contains(MODEL) && !listed.contains("other"), "{listed}");
+}
+
+#[test]
+fn an_import_from_ollama_answers_with_its_modelfiles_defaults() {
+    let mut machine = Machine::empty();
+    let store = machine.path("ollama");
+    let manifest = store.join("manifests/registry.ollama.ai/library/pirate/latest");
+    std::fs::create_dir_all(manifest.parent().unwrap()).unwrap();
+    std::fs::create_dir(store.join("blobs")).unwrap();
+    let weights = std::fs::read(pomona_tests::gguf()).unwrap();
+    let layers = [("model", &weights[..]), ("system", b"Be a pirate."), ("params", br#"{"num_predict":3}"#)];
+    let layers = layers.map(|(kind, content)| {
+        let digits = pomona_common::hex::encode(kind);
+        std::fs::write(store.join(format!("blobs/sha256-{digits}")), content).unwrap();
+        json!({ "mediaType": format!("application/vnd.ollama.image.{kind}"), "digest": format!("sha256:{digits}") })
+    });
+    std::fs::write(manifest, json!({ "layers": layers }).to_string()).unwrap();
+    machine.set("OLLAMA_MODELS", store.to_string_lossy());
+    let (ok, _, errors) = machine.pomona(&["pull", "ollama:pirate", "--name", "pirate"]);
+    assert!(ok, "{errors}");
+    machine.start_node("echo");
+    eventually("it answers", SOON, || pomona_tests::get_from(machine.node, "/v1/ready").0 == 200);
+
+    let usage = |messages: &[(&str, &str)]| {
+        let messages: Vec<_> =
+            messages.iter().map(|(role, text)| json!({ "role": role, "content": text })).collect();
+        let body = json!({ "model": "pirate", "messages": messages });
+        let (status, answer) = post_to(machine.node, "/v1/chat/completions", &body);
+        assert_eq!(status, 200, "{answer}");
+        ["prompt_tokens", "completion_tokens"].map(|count| answer["usage"][count].as_u64().unwrap())
+    };
+    let [prompt, answer] = usage(&[("user", "Hi")]);
+    assert_eq!([prompt, 3], [usage(&[("system", "Be a pirate."), ("user", "Hi")])[0], answer]);
+    assert!(usage(&[("system", "B"), ("user", "Hi")])[0] < prompt);
 }
 
 #[test]

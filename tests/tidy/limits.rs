@@ -28,6 +28,7 @@ fn limits_table_matches_the_code() {
         ("Messages or items", count(limits::MESSAGES)),
         ("Tools", count(limits::TOOLS)),
         ("Schema of an answer", mib(limits::SCHEMA_BYTES)),
+        ("Texts of `guided_choice`", count(limits::GUIDED_CHOICES)),
         ("Stop strings", count(limits::STOP_STRINGS)),
         ("Bytes of a stop string", count(limits::STOP_STRING_BYTES)),
         ("Answers (`n`)", count(limits::CHOICES as usize)),

@@ -22,7 +22,7 @@ use pomona_admin::models::STORED;
 use pomona_admin::{misspelling_of, shell_word, unknown_name};
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{ModelName, ModelRecord};
-use pomona_node::pull::{self, Homes, Hub, HubSource, Index, PullError, Puller, Snapshot, Wheel};
+use pomona_node::pull::{self, Homes, Hub, HubSource, Index, Located, PullError, Puller, Snapshot, Wheel};
 use serde_json::json;
 
 pub(crate) use self::own_copy::{copy_here, would_copy};
@@ -51,18 +51,18 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 enum Source {
     /// A file or folder on this machine.
-    Local(PathBuf),
+    Local(Located),
     Wheel(Wheel),
     Hub(HubSource),
 }
 
 impl Source {
     fn of(text: &str) -> anyhow::Result<Self> {
-        let path =
-            pull::locate(text, &homes())?.or_else(|| Some(PathBuf::from(text)).filter(|path| path.exists()));
+        let existing = || Some(PathBuf::from(text)).filter(|path| path.exists()).map(Located::from);
+        let local = pull::locate(text, &homes())?.or_else(existing);
         let is_url = HubSource::is_url(text);
-        if let Some(path) = path {
-            Ok(Self::Local(path))
+        if let Some(model) = local {
+            Ok(Self::Local(model))
         } else if !is_url && is_path(text) {
             bail!("there is no `{text}`: check the path");
         } else if !is_url && text.contains("==") {
@@ -91,9 +91,9 @@ impl Source {
     fn store(&self, config: &Config, name: &ModelName, progress: &Progress) -> anyhow::Result<ModelRecord> {
         let puller = puller(config)?;
         let record = match self {
-            Self::Local(path) => {
-                let record = puller.import(name, path, &mut shown_in(progress.bytes()))?;
-                warnings::of_local_size(config, &record, path);
+            Self::Local(model) => {
+                let record = puller.import_located(name, model, &mut shown_in(progress.bytes()))?;
+                warnings::of_local_size(config, &record, &model.path);
                 record
             }
             Self::Wheel(wheel) => {

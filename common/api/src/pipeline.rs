@@ -14,6 +14,7 @@ mod as_text;
 pub(crate) mod fill;
 mod image_files;
 pub(crate) mod labels;
+mod model_defaults;
 pub(crate) mod model_task;
 mod next_turn;
 pub(crate) mod posted;

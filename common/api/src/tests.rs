@@ -1,5 +1,6 @@
 //! Requests in every protocol, against a backend that plays a script.
 
+mod attachments;
 mod batch_lines;
 mod batch_routes;
 mod callers;
@@ -13,6 +14,8 @@ mod final_message;
 mod images;
 mod limits;
 mod many_answers;
+mod model_files;
+mod obeyed_fields;
 mod ollama;
 mod origins;
 mod outcomes;

@@ -10,6 +10,7 @@ mod images;
 mod parts;
 mod rules;
 mod schemas;
+mod tool_probe;
 mod turns;
 
 use pomona_common::protocol::control::TextBundle;
@@ -127,6 +128,22 @@ impl Adapter {
     fn loses(&self, turns: &str, position: usize) -> bool {
         let prompt = self.probe(&rules::conversation(turns), &[rules::tool()]);
         prompt.is_some_and(|prompt| !prompt.contains(&rules::marker(position)))
+    }
+
+    /// The text that follows a final answer, and the text between an earlier answer and the next question.
+    pub(crate) fn texts_after_answers(&self) -> Vec<String> {
+        let after = |turns: &str| {
+            let (messages, answer) = (&rules::conversation(turns), turns.find('a')?);
+            let input = Input { messages, tools: &[], variables: &Map::new(), add_generation_prompt: false };
+            let text = self.render_as_is(input, PROBE_FUEL).ok()?;
+            let (_, rest) = text.rsplit_once(&rules::marker(answer))?;
+            rest.split(&rules::marker(answer + 1)).next().map(str::to_owned)
+        };
+        // Some templates require a system message.
+        ["ua", "uau"]
+            .into_iter()
+            .filter_map(|turns| after(turns).or_else(|| after(&format!("s{turns}"))))
+            .collect()
     }
 
     /// Whether `enable_thinking` changes a prompt before its last message has ended.

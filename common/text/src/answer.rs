@@ -4,19 +4,29 @@ use std::sync::Arc;
 
 use tokenizers::Tokenizer;
 
+/// How an answer's tokens become text.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Decoding {
+    /// Whether the answer continues the prompt's text. SentencePiece's decoder drops the first space of a new text.
+    pub continues_text: bool,
+    pub keeps_special_tokens: bool,
+}
+
 #[derive(Debug)]
 pub struct AnswerText {
     tokenizer: Arc<Tokenizer>,
     ids: Vec<u32>,
     prefix: String,
     prefix_index: usize,
-    /// Special tokens that are text for a parser; others are none.
+    /// Special tokens that are text for a parser.
     kept: Vec<(u32, &'static str)>,
+    /// Whether the other special tokens are text too.
+    keeps_all: bool,
 }
 
 impl AnswerText {
-    pub(crate) fn new(tokenizer: Arc<Tokenizer>, kept: Vec<(u32, &'static str)>) -> Self {
-        Self { tokenizer, ids: Vec::new(), prefix: String::new(), prefix_index: 0, kept }
+    pub(crate) fn new(tokenizer: Arc<Tokenizer>, kept: Vec<(u32, &'static str)>, keeps_all: bool) -> Self {
+        Self { tokenizer, ids: Vec::new(), prefix: String::new(), prefix_index: 0, kept, keeps_all }
     }
 
     /// The text that a token completes.
@@ -27,7 +37,7 @@ impl AnswerText {
         let decoded = tokenizers::step_decode_stream(
             &**self.tokenizer,
             vec![token],
-            true,
+            !self.keeps_all,
             &mut self.ids,
             &mut self.prefix,
             &mut self.prefix_index,
@@ -38,9 +48,15 @@ impl AnswerText {
 
     /// Bytes of an unfinished character become U+FFFD, once, at the very end.
     pub fn finish(&self) -> String {
-        let rest = self.tokenizer.decode(&self.ids, true).unwrap_or_default();
+        let rest = self.tokenizer.decode(&self.ids, !self.keeps_all).unwrap_or_default();
         rest.strip_prefix(&self.prefix).unwrap_or_default().to_owned()
     }
+}
+
+/// A token for a letter, with its text.
+pub(crate) fn lead_in(tokenizer: &Tokenizer) -> Option<(u32, String)> {
+    let token = *tokenizer.encode_fast("a", false).ok()?.get_ids().last()?;
+    Some((token, tokenizer.decode(&[token], false).ok()?))
 }
 
 #[cfg(test)]
@@ -65,7 +81,7 @@ mod tests {
     fn multibyte_characters_are_never_split() -> Result<(), tokenizers::Error> {
         let (text, tokenizer) = ("añ🦀 日本", bytes()?);
         let ids = tokenizer.encode(text, false)?.get_ids().to_vec();
-        let mut answer = AnswerText::new(tokenizer, Vec::new());
+        let mut answer = AnswerText::new(tokenizer, Vec::new(), false);
         let pieces: Vec<String> = ids.into_iter().map(|id| answer.push(id)).collect();
         assert!(pieces.iter().all(|piece| !piece.contains('\u{fffd}')));
         assert_eq!(pieces.concat() + &answer.finish(), text);

@@ -211,8 +211,8 @@ mod tests {
 
     #[test]
     fn boundaries_count_tokens_after_wide_characters_and_escaped_special_tokens() {
-        // `tools` keeps tool results as they are.
-        let template = format!("{{# tools #}}{TURNS}{GENERATION_PROMPT}");
+        // A template that shows tools keeps their results as they are.
+        let template = format!("{{{{ tools or '' }}}}{TURNS}{GENERATION_PROMPT}");
         let rules = "é <s> ".repeat(60);
         let turns = [("system", &*rules), ("user", "a"), ("assistant", "b"), ("tool", "c")];
         let expected = [

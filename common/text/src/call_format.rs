@@ -52,7 +52,7 @@ impl CallFormat {
             CallFormat::Recipients
         } else if template.contains(gemma::OPEN) && template.contains(gemma::CLOSE) {
             CallFormat::Braces
-        } else if template.contains(OPEN) && template.contains(tags::FUNCTION) {
+        } else if knows_tools && template.contains(OPEN) && template.contains(tags::FUNCTION) {
             CallFormat::Functions
         } else if knows_tools && template.contains(OPEN) && has_key_tags {
             CallFormat::KeyValue

@@ -26,6 +26,8 @@ pub(crate) struct Channels {
     starts: &'static [&'static str],
     /// Tokens after a message.
     ends: &'static [&'static str],
+    /// The one of those after the message for the reader, which ends the answer.
+    pub(crate) answer_end: &'static str,
     /// What follows the reasoning: any message, or one for the reader.
     next_message: &'static str,
     text_message: &'static str,
@@ -39,6 +41,7 @@ pub(crate) const HARMONY: Channels = Channels {
     text: FINAL,
     starts: &[START, CHANNEL],
     ends: &["<|end|>", "<|call|>", "<|return|>"],
+    answer_end: "<|return|>",
     next_message: "<|end|><|start|>assistant",
     text_message: "<|end|><|start|>assistant<|channel|>final<|message|>",
     state_after: state_after_channel,
@@ -50,6 +53,7 @@ pub(crate) const RECIPIENTS: Channels = Channels {
     text: " to=user<|message|>",
     starts: &[START],
     ends: &["<|eom|>", "<|eot|>"],
+    answer_end: "<|eot|>",
     next_message: "<|eom|><|start|>assistant",
     text_message: "<|eom|><|start|>assistant to=user<|message|>",
     state_after: state_after_recipient,

@@ -162,4 +162,6 @@ pub struct AnswerStart {
     pub(crate) is_typed: bool,
     /// Whether the prompt opens the reasoning.
     pub(crate) is_reasoning: bool,
+    /// Whether the prompt ends with a part of the answer.
+    pub is_begun: bool,
 }

@@ -88,7 +88,7 @@ impl ModelText {
         marks::ends(&self.tokenizer)
     }
 
-    /// The special token with exactly this text. Answers are decoded without those, so no stop string finds one.
+    /// The special token with exactly this text.
     pub fn special_token(&self, text: &str) -> Option<u32> {
         let id = self.tokenizer.token_to_id(text);
         id.filter(|id| self.is_special(*id))

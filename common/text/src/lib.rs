@@ -17,6 +17,7 @@ mod image_tags;
 mod images;
 mod input_limits;
 mod jinja;
+mod normalizer;
 mod openai_ids;
 mod parser;
 mod pieces;
@@ -26,16 +27,17 @@ mod round_trip;
 mod stops;
 mod template;
 mod token_bytes;
+mod turn_end;
 
 use std::sync::Arc;
 
 use aho_corasick::AhoCorasick;
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::{EncoderSpec, ModelTask};
+use pomona_common::{ChatDefaults, EncoderSpec, ModelTask};
 use serde_json::{Map, Value};
 use tokenizers::Tokenizer;
 
-pub use answer::AnswerText;
+pub use answer::{AnswerText, Decoding};
 pub use boundaries::EncodedChat;
 pub use calls::{Call, Part};
 pub use chat_check::ChatCheck;
@@ -76,6 +78,11 @@ pub struct ModelText {
     /// Finds texts of the tokens that separate turns; some vocabularies have thousands. `None` only beyond the library's
     /// bounds.
     special: Option<AhoCorasick>,
+    /// Tokens that the template writes after an answer.
+    turn_ends: Vec<u32>,
+    /// An ordinary token, with its text. Decoded before others, it keeps a decoder from dropping their first space.
+    lead_in: Option<(u32, String)>,
+    defaults: ChatDefaults,
     encoder: Option<EncoderSpec>,
     bundle: TextBundle,
 }
@@ -91,6 +98,7 @@ impl ModelText {
         // Limits of the file would cut prompts silently.
         tokenizer.with_truncation(None).map_err(|error| TextError::Tokenizer(error.to_string()))?;
         tokenizer.with_padding(None);
+        normalizer::compose_first(&mut tokenizer).map_err(|error| TextError::Tokenizer(error.to_string()))?;
 
         let tokenizer = Arc::new(tokenizer);
         let pieces = Arc::new(PieceTokenizer::new(tokenizer.clone()));
@@ -108,11 +116,15 @@ impl ModelText {
         let special = added.values().filter(|token| token.special && !token.content.is_empty());
         let special: Vec<String> = special.map(|token| token.content.clone()).collect();
         let known = added.iter().filter(|(id, _)| **id < bundle.vocab);
-        let added = known.map(|(id, token)| (*id, token.content.as_str()));
+        let added = known.clone().map(|(id, token)| (*id, token.content.as_str()));
         let tags = reasoning::Tags::of_vocabulary(|tag| tokenizer.token_to_id(tag).is_some());
+        let template = Template::new(&bundle, &special)
+            .map(|template| template.with_added_tokens(added).with_vocabulary_tags(tags));
         Self {
-            template: Template::new(&bundle, &special)
-                .map(|template| template.with_added_tokens(added).with_vocabulary_tags(tags)),
+            turn_ends: template.iter().flat_map(|template| turn_end::find(template, known.clone())).collect(),
+            template,
+            lead_in: answer::lead_in(&tokenizer),
+            defaults: ChatDefaults::split(&bundle.chat_template).0,
             special: AhoCorasick::new(special).ok(),
             encoder: EncoderSpec::of_template(&bundle.chat_template),
             tokenizer,
@@ -284,9 +296,12 @@ impl ModelText {
         encoder::encode(&self.tokenizer, spec, (query, Some(document)), truncate)
     }
 
-    /// The text of one token by itself, for log-probabilities.
+    /// The text that one token adds to others, for log-probabilities.
     pub fn token_text(&self, id: u32) -> String {
-        self.text_of(&[id])
+        let behind_other = self.lead_in.as_ref().and_then(|(first, text)| {
+            self.text_of(&[*first, id]).strip_prefix(text.as_str()).map(str::to_owned)
+        });
+        behind_other.unwrap_or_else(|| self.text_of(&[id]))
     }
 
     /// The text of these tokens, special ones included.
@@ -295,10 +310,20 @@ impl ModelText {
     }
 
     /// Starts to decode an answer.
-    pub fn answer(&self) -> AnswerText {
+    pub fn answer(&self, decoding: Decoding) -> AnswerText {
         let kept = self.template.as_ref().map_or(&[][..], Template::marks);
         let kept = kept.iter().filter_map(|mark| Some((self.tokenizer.token_to_id(mark)?, *mark)));
-        AnswerText::new(self.tokenizer.clone(), kept.collect())
+        let mut answer =
+            AnswerText::new(self.tokenizer.clone(), kept.collect(), decoding.keeps_special_tokens);
+        if let Some((token, _)) = self.lead_in.as_ref().filter(|_| decoding.continues_text) {
+            answer.push(*token);
+        }
+        answer
+    }
+
+    /// Values for what a request leaves out, beside those of sampling.
+    pub fn defaults(&self) -> &ChatDefaults {
+        &self.defaults
     }
 
     /// Tokens that end an answer.

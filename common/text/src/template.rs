@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 
+use pomona_common::ChatDefaults;
 use pomona_common::protocol::control::TextBundle;
 use pomona_grammar::{after_reasoning, after_text, either};
 
 use crate::adapt::{Adapter, Input};
 use crate::call_format::{self, CallFormat};
 use crate::calls::tags::KEY_VALUE;
-use crate::channels::Channels;
+use crate::calls::{CLOSE, OPEN};
+use crate::channels::{CHANNEL, Channels, HARMONY};
 use crate::conversation::{AnswerStart, Conversation, Message, Rendered};
 use crate::jinja::TemplateError;
 use crate::reasoning::Tags;
@@ -20,6 +22,10 @@ pub(crate) struct Template {
     adapter: Adapter,
     calls: CallFormat,
     marks: Vec<&'static str>,
+    /// Whether the vocabulary is gpt-oss's, even if a fine-tune's template names no channel.
+    has_channel_token: bool,
+    /// Whether the template's own form of calls is unknown, and therefore unused.
+    pub(crate) has_unreadable_calls: bool,
     /// Tags around the model's reasoning, if it reasons.
     pub(crate) reasoning: Option<Tags>,
     /// Tags that the model may write although its template names none.
@@ -37,13 +43,21 @@ pub(crate) struct Template {
 impl Template {
     /// `special`: texts of the model's special tokens.
     pub(crate) fn new(bundle: &TextBundle, special: &[String]) -> Result<Self, TemplateError> {
-        if bundle.chat_template.is_empty() {
+        let source = ChatDefaults::split(&bundle.chat_template).1;
+        if source.is_empty() {
             return Err(TemplateError::Missing);
         }
-        let knows_tools = bundle.chat_template.contains("tools");
-        let calls = CallFormat::of(&bundle.chat_template, knows_tools, special);
-        let reasoning = Tags::of(&bundle.chat_template).or(Tags::of_special(special));
-        let adapter = Adapter::new(bundle, knows_tools, calls)?;
+        let reasoning = Tags::of(source).or(Tags::of_special(special));
+
+        let mut calls = CallFormat::of(source, true, special);
+        let mut adapter = Adapter::new(bundle, true, calls)?;
+        let shows_tools = adapter.shows_tools();
+        let has_unreadable_calls =
+            shows_tools && !adapter.has_readable_calls(reasoning, &calls.marks(source, special), special);
+        if !shows_tools || has_unreadable_calls {
+            calls = CallFormat::of(source, false, special);
+            adapter = Adapter::new(bundle, false, calls)?;
+        }
         Ok(Self {
             opening_tokens: Vec::new(),
             keeps_thinking: adapter.thinking_changes_history(),
@@ -52,6 +66,8 @@ impl Template {
             adapter,
             calls,
             marks: calls.marks(&bundle.chat_template, special),
+            has_channel_token: special.iter().any(|token| token == CHANNEL),
+            has_unreadable_calls,
             reasoning,
             vocabulary_tags: None,
             tags_are_text: call_format::tags_are_text(reasoning, special),
@@ -83,6 +99,21 @@ impl Template {
     /// Special tokens that are a part of calls and reasoning.
     pub(crate) fn marks(&self) -> &[&'static str] {
         &self.marks
+    }
+
+    /// Whether a token belongs to reasoning or calls, so that an answer goes on after it.
+    pub(crate) fn is_inner_mark(&self, token: &str) -> bool {
+        if let Some(channels) = self.channels().or(self.has_channel_token.then_some(&HARMONY))
+            && channels.special_tokens.contains(&token)
+        {
+            return token != channels.answer_end;
+        }
+        let is_tag = self.answer_tags().is_some_and(|tags| [tags.open, tags.close].contains(&token));
+        is_tag || self.marks.contains(&token) || [OPEN, CLOSE].contains(&token)
+    }
+
+    pub(crate) fn texts_after_answers(&self) -> Vec<String> {
+        self.adapter.texts_after_answers()
     }
 
     pub(crate) fn has_high_default_effort(
@@ -127,6 +158,7 @@ impl Template {
             (grammar, _) => grammar,
         };
         let start = AnswerStart {
+            is_begun: call.is_some() || !continued.is_empty(),
             is_call: call.is_some(),
             is_typed: conversation.grammar.is_some(),
             opening: call.unwrap_or_else(|| opened_text.unwrap_or_default().to_owned()),

@@ -2,9 +2,6 @@
 
 use crate::ModelText;
 
-/// Stands for a space in vocabularies of SentencePiece.
-const SPACE_MARK: char = '▁';
-
 impl ModelText {
     /// The bytes that a token adds to a text, for clients that join the characters of log-probabilities.
     /// `text` is the token's [`token_text`](Self::token_text).
@@ -14,13 +11,8 @@ impl ModelText {
     }
 }
 
-/// `entry`: the token as its vocabulary writes it. `text`: the token when it is decoded alone.
+/// `entry`: the token as its vocabulary writes it. `text`: the decoded token.
 fn bytes_of(entry: &str, text: &str) -> Vec<u8> {
-    // Decoders drop the space before a text's first word.
-    let spaces = |text: &str, space: char| text.chars().take_while(|letter| *letter == space).count();
-    if spaces(entry, SPACE_MARK) > spaces(text, ' ') && !text.starts_with(SPACE_MARK) {
-        return format!(" {text}").into_bytes();
-    }
     if !text.contains(char::REPLACEMENT_CHARACTER) {
         return text.into();
     }
@@ -53,9 +45,8 @@ mod tests {
             ("Ń", "\u{fffd}", &[0xad]),
             ("<0xE6>", "\u{fffd}", &[0xe6]),
             ("Ġpear", " pear", b" pear"),
-            ("▁pear", "pear", b" pear"),
             ("▁pear", " pear", b" pear"),
-            ("▁▁", " ", b"  "),
+            ("▁▁", "  ", b"  "),
             ("é", "é", "é".as_bytes()),
             ("\u{fffd}", "\u{fffd}", "\u{fffd}".as_bytes()),
         ] {

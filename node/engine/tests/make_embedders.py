@@ -140,8 +140,11 @@ def write_golden(folder: Path) -> None:
     write(folder / "golden.json", golden)
 
 
-def convert_to_mlx(folder: Path, root: str = "") -> None:
-    """Quantises as mlx-embeddings does: names get a root, `Dense` modules join the weights, and subfolders go."""
+def convert_to_mlx(folder: Path, root: str = "", kept: str = "") -> None:
+    """Quantises as mlx-embeddings does: names get a root, `Dense` modules join the weights, and subfolders go.
+
+    `kept` is the subfolder that a refused pull asks its user to copy from the original.
+    """
     files = {root: folder / "model.safetensors"}
     files |= {f"dense.{nth}.": path for nth, path in enumerate(sorted(folder.glob("*_Dense/model.safetensors")))}
     converted = {}
@@ -158,7 +161,7 @@ def convert_to_mlx(folder: Path, root: str = "") -> None:
         save_file(tensors, path, {"format": "pt"})
     write_golden(folder)
     for path in list(folder.iterdir()):
-        if path.is_dir():
+        if path.is_dir() and path.name != kept:
             shutil.rmtree(path)
     mx.save_safetensors(str(folder / "model.safetensors"), converted, {"format": "mlx"})
     write(folder / "config.json", read(folder / "config.json") | {"quantization": {"group_size": 32, "bits": 4}})
@@ -246,14 +249,14 @@ def make_gguf_files() -> None:
 
 def main() -> None:
     write_golden(nomic("nomic_bert"))
-    convert_to_mlx(nomic("nomic_bert_q4"))
+    convert_to_mlx(nomic("nomic_bert_q4"), kept="1_Pooling")
     write_golden(gemma("embedding_gemma"))
     convert_to_mlx(gemma("embedding_gemma_q4", num_key_value_heads=1, query_pre_attn_scalar=24), "model.")
     biases = dict.fromkeys(["attention_bias", "mlp_bias", "norm_bias", "classifier_bias"], True)
     config = hf.ModernBertConfig(**MODERNBERT, **biases, num_labels=1, classifier_pooling="mean")
     write_golden(save("modernbert_reranker", hf.ModernBertForSequenceClassification(config)))
     config = hf.ModernBertConfig(**MODERNBERT, classifier_pooling="mean")
-    convert_to_mlx(add_modules(save("modernbert_q4", hf.ModernBertModel(config)), "mean", []), "model.")
+    convert_to_mlx(add_modules(save("modernbert_q4", hf.ModernBertModel(config)), "mean", []), "model.", "1_Pooling")
     write_golden(add_modules(save("mpnet", hf.MPNetModel(hf.MPNetConfig(**MPNET))), "mean", [Dense(HIDDEN, 24)]))
     reranker = hf.MPNetForSequenceClassification(hf.MPNetConfig(**MPNET, num_labels=1))
     convert_to_mlx(save("mpnet_reranker_q4", reranker))

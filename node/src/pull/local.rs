@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use pomona_common::{ModelName, ModelRecord};
 use pomona_store::gguf::Gguf;
-use pomona_store::git_lfs;
 use pomona_store::links::DanglingLink;
+use pomona_store::{Modelfile, git_lfs};
 
 use super::gguf_choice::part;
 use super::{Progress, PullError, Puller, adapter, io_error, is_safetensors};
@@ -20,6 +20,22 @@ const MAX_FILES: usize = 4096;
 const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
 
 impl Puller {
+    /// As [`Puller::import`], with the defaults of an Ollama model.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn import_located(
+        &self,
+        name: &ModelName,
+        model: &Located,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<ModelRecord, PullError> {
+        match &model.modelfile {
+            Some(modelfile) => self.import_gguf_with(name, &model.path, modelfile, progress),
+            None => self.import(name, &model.path, progress),
+        }
+    }
+
     /// Imports whatever model a path holds: an MLX folder, a GGUF file or a folder with one, a wheel.
     ///
     /// # Errors
@@ -127,14 +143,28 @@ pub struct Homes {
     pub lm_studio: PathBuf,
 }
 
-/// The path behind `ollama:NAME` or `lmstudio:PUBLISHER/MODEL`; `None` for everything else.
+/// A model on this machine.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Located {
+    pub path: PathBuf,
+    /// Set for Ollama's models, whose path is a GGUF file.
+    pub modelfile: Option<Modelfile>,
+}
+
+impl From<PathBuf> for Located {
+    fn from(path: PathBuf) -> Self {
+        Self { path, modelfile: None }
+    }
+}
+
+/// The model behind `ollama:NAME` or `lmstudio:PUBLISHER/MODEL`; `None` for everything else.
 ///
 /// # Errors
 /// The program has no such model, or one that is more than a file; or the source lies behind a dangling link.
-pub fn locate(source: &str, homes: &Homes) -> Result<Option<PathBuf>, PullError> {
+pub fn locate(source: &str, homes: &Homes) -> Result<Option<Located>, PullError> {
     let found = match source.split_once(':') {
         Some(("ollama", name)) => ollama::locate(name, &homes.ollama),
-        Some(("lmstudio", name)) => lm_studio::locate(name, &homes.lm_studio),
+        Some(("lmstudio", name)) => lm_studio::locate(name, &homes.lm_studio).map(Located::from),
         _ => return refuse_absent_store(Path::new(source)).map(|()| None),
     };
     found.map(Some)
@@ -169,7 +199,7 @@ mod tests {
             assert!(cause.contains("Backpack, which is not there"), "{source}: {cause}");
         }
         fs::create_dir_all(disk.join("team/model")).unwrap();
-        assert_eq!(locate("lmstudio:team/model", &homes).unwrap(), Some(path));
+        assert_eq!(locate("lmstudio:team/model", &homes).unwrap(), Some(path.into()));
         assert_eq!(locate("mlx-community/model", &homes).unwrap(), None);
     }
 

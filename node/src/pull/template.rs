@@ -1,18 +1,30 @@
-//! Keeps a pull from replacing a model that can chat by one that cannot.
+//! Checks the chat template of a pulled model, and keeps a pull from replacing a model that can chat by one that cannot.
 
 use std::path::Path;
 
-use pomona_common::{ModelRecord, hex};
+use pomona_common::{ModelName, ModelRecord, hex};
 use pomona_store::ModelFolder;
-use pomona_text::{ChatCheck, TemplateError};
+use pomona_text::{ChatCheck, ModelText, TemplateError};
 use sha2::{Digest, Sha256};
 
 use super::PullError;
 
-/// Why the model in a folder fails at chats, if it has a template that does. A base model has none.
-pub fn broken_template(folder: &Path) -> Option<String> {
-    let check = check_chats(&ModelFolder::open(folder).ok()?)?;
-    check.fault().filter(|error| !matches!(error, TemplateError::Missing)).map(ToString::to_string)
+/// What the user of a model should know about its template. A base model has none.
+pub fn template_warning(folder: &Path, name: &ModelName) -> Option<String> {
+    let model = ModelFolder::open(folder).ok()?;
+    Some(match check_chats(&model)?.fault() {
+        Some(TemplateError::Missing) => return None,
+        Some(fault @ TemplateError::Refused(_)) => format!(
+            "chats with {name} will fail, as {fault}: its template needs messages of its own form, so send its \
+             prompts to /v1/completions"
+        ),
+        Some(fault) => format!("chats with {name} will fail, as {fault}: correct it, and pull again"),
+        None if ModelText::new(model.text().ok()?).ok()?.has_unreadable_calls() => format!(
+            "Pomona does not read the tool calls that the template of {name} teaches, so it asks the model for JSON in \
+             <tool_call> tags instead: try that before you give it to an agent"
+        ),
+        None => return None,
+    })
 }
 
 /// Refuses a pulled version that fails at a conversation which the earlier one renders. That is the `served` one, or

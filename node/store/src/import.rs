@@ -205,7 +205,7 @@ fn write_tokenizer(
     write_json(&folder.join(generation_config::FILE), &generation.into())
 }
 
-fn write_json(path: &Path, value: &Value) -> Result<(), StoreError> {
+pub(crate) fn write_json(path: &Path, value: &Value) -> Result<(), StoreError> {
     let text =
         serde_json::to_vec_pretty(value).map_err(|error| StoreError::invalid(path, error.to_string()))?;
     fs::write(path, text).map_err(StoreError::io(path))

@@ -22,6 +22,7 @@ mod layers;
 mod limited;
 pub mod links;
 pub mod manifest;
+mod modelfile;
 pub mod mtp;
 pub mod names;
 pub mod ngram_table;
@@ -47,6 +48,7 @@ pub use folder::shards::INDEX as SHARD_INDEX;
 pub use generation_config::sampling_defaults;
 pub use header::TensorFile;
 pub use latent::LatentConfig;
+pub use modelfile::Modelfile;
 pub use normalize::{
     ENCODER_SIDECARS, ENCODER_SUBFILES, TEMPLATE_SIDECARS, ignored_files, normalize, normalize_encoder,
 };

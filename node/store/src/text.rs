@@ -18,6 +18,10 @@ const TOKENIZER_SUBFILES: [&str; 3] = [
     "tokenizer-compat/chat_template.jinja",
 ];
 
+const NO_TOKENIZER: &str = "it is missing, and tokenizer.model, vocab.json or tekken.json is not read in its place: copy it \
+    from the original model, or write it with `AutoTokenizer.from_pretrained(FOLDER).save_pretrained(FOLDER)` of \
+    Python's transformers";
+
 /// The published files of a subfolder that stand in for those which a model lacks at its top.
 pub fn tokenizer_subfiles(has: impl Fn(&str) -> bool) -> Vec<&'static str> {
     let stands_in = |path: &&str| has(path) && path.split_once('/').is_some_and(|(_, name)| !has(name));
@@ -57,7 +61,11 @@ pub(crate) fn tokenizer_json(folder: &Path) -> Result<Vec<u8>, StoreError> {
     let limit = limits::TEXT_BUNDLE_BYTES as u64 - SMALL_LIMIT;
     let [in_subfolder, ..] = TOKENIZER_SUBFILES.map(|file| folder.join(file));
     let file = folder.join("tokenizer.json");
-    read_limited(if !file.exists() && in_subfolder.exists() { &in_subfolder } else { &file }, limit)
+    // A dangling link is named by the error of the read.
+    match [&file, &in_subfolder].into_iter().find(|path| path.exists() || path.is_symlink()) {
+        None if folder.is_dir() => Err(StoreError::invalid(&file, NO_TOKENIZER)),
+        found => read_limited(found.unwrap_or(&file), limit),
+    }
 }
 
 pub(crate) fn optional_json(path: &Path) -> Result<Value, StoreError> {

@@ -6,7 +6,7 @@ use pomona_admin::shell_word;
 use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, ModelRecord};
-use pomona_node::pull::{PreviewConfig, Snapshot, broken_template};
+use pomona_node::pull::{PreviewConfig, Snapshot, template_warning};
 use pomona_node::store::folder_of_name;
 use pomona_store::DecoderConfig;
 use serde_json::Value;
@@ -74,10 +74,8 @@ pub(super) fn of_ignored_files(models: &Path, name: &ModelName) {
 }
 
 pub(super) fn of_template(models: &Path, name: &ModelName) {
-    if let Some(fault) = broken_template(&folder_of_name(models, &name.next_version())) {
-        tables::inform(&format!(
-            "warning: chats with {name} will fail, as {fault}: correct it, and pull again"
-        ));
+    if let Some(warning) = template_warning(&folder_of_name(models, &name.next_version()), name) {
+        tables::inform(&format!("warning: {warning}"));
     }
 }
 

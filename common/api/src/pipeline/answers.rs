@@ -109,6 +109,11 @@ impl Answers {
         self.choices[index].token_ids.as_deref().unwrap_or_default()
     }
 
+    /// Log-probabilities of the tokens of an answer's prompt after the first; none without `prompt_logprobs`.
+    pub(crate) fn prompt_logprobs(&self, index: usize) -> &[TokenLogprob] {
+        &self.choices[index].prompt_logprobs
+    }
+
     /// The first answer that has not ended.
     pub(crate) fn unfinished(&self) -> Option<usize> {
         self.choices.iter().position(|choice| choice.accounting.is_none())
@@ -236,11 +241,7 @@ impl Answers {
             // Only an encoding has vectors.
             Some(GenerationEvent::Vectors(_)) => self.fail(Failure::NodeLost),
             Some(GenerationEvent::Chunk(chunk)) => self.on_chunk(index, chunk),
-            Some(GenerationEvent::Prompt(chunk)) => {
-                let logprobs =
-                    after_first(&mut choice.first_of_prompt, scored(&chunk.tokens, chunk.logprobs));
-                self.tell(index, Vec::new(), logprobs);
-            }
+            Some(GenerationEvent::Prompt(chunk)) => self.on_prompt(index, chunk),
             Some(GenerationEvent::Finished { reason, accounting }) => {
                 self.on_finished(index, reason, accounting)
             }
@@ -256,6 +257,20 @@ impl Answers {
         self.running.tally.note_best_prefill(best_ms);
         if !progress.is_complete() {
             self.ready.push_back(AnswerUpdate::Prefill(progress));
+        }
+    }
+
+    fn on_prompt(&mut self, index: usize, chunk: Chunk) {
+        let (request, choice) = (&self.running.request, &mut self.choices[index]);
+        if let Some(top) = request.prompt_logprobs {
+            // A restarted answer scores its prompt again.
+            choice.prompt_logprobs.truncate((chunk.position as usize).saturating_sub(1));
+            choice.prompt_logprobs.extend(chunk.logprobs.iter().map(|one| with_top(one.clone(), top)));
+        }
+        if let Some(top) = request.sampling.top_logprobs.filter(|_| request.echo) {
+            let own = chunk.logprobs.into_iter().map(|one| with_top(one, top)).collect();
+            let logprobs = after_first(&mut choice.first_of_prompt, scored(&chunk.tokens, own));
+            self.tell(index, Vec::new(), logprobs);
         }
     }
 
@@ -285,7 +300,8 @@ impl Answers {
             if self.is_done || self.choices[index].cut.is_some() {
                 break;
             }
-            self.on_token(index, token, logprobs.next());
+            let logprob = logprobs.next().zip(self.running.request.sampling.top_logprobs);
+            self.on_token(index, token, logprob.map(|(logprob, top)| with_top(logprob, top)));
         }
     }
 
@@ -423,6 +439,12 @@ async fn resumed(resuming: &mut Option<(usize, Starting)>) -> Started {
 fn after_first(first: &mut Option<u32>, rest: impl Iterator<Item = Scored>) -> Vec<Scored> {
     let first = first.take().map(|token| (token, None));
     first.into_iter().chain(rest).collect()
+}
+
+/// An engine lists as many tokens as the larger of `logprobs` and `prompt_logprobs` asks for, the likeliest first.
+fn with_top(mut logprob: TokenLogprob, top: u32) -> TokenLogprob {
+    logprob.top.truncate(top as usize);
+    logprob
 }
 
 fn scored(tokens: &[u32], logprobs: Vec<TokenLogprob>) -> impl Iterator<Item = Scored> {

@@ -262,6 +262,8 @@ fn means_the_same(request: &CompletionRequest, is_fill: bool) -> Result<(), &'st
             "this form of structured output is not in the standard OpenAI API",
         ),
         (request.ignore_eos && needs(Feature::IgnoreEos), "`ignore_eos` is not a standard OpenAI parameter"),
+        (request.prompt_logprobs.is_some(), "`prompt_logprobs` depend on the server's tokenizer"),
+        (request.keeps_special_tokens, "`skip_special_tokens` is not a standard OpenAI parameter"),
         (request.echo, "`echo` is not a standard OpenAI chat parameter"),
     ] {
         if differs {
@@ -362,6 +364,8 @@ mod tests {
             (",\"logit_bias\":{\"5\":1}", "logit_bias"),
             (",\"logprobs\":true", "logprobs"),
             (",\"ignore_eos\":true", "ignore_eos"),
+            (",\"prompt_logprobs\":0", "prompt_logprobs"),
+            (",\"skip_special_tokens\":false", "skip_special_tokens"),
             (",\"stop\":[\"a\",\"b\",\"c\",\"d\",\"e\"]", "stop"),
         ] {
             assert!(asked(more)?.is_err_and(|said| said.contains(why)), "{more}");

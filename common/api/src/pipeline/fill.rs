@@ -76,16 +76,6 @@ pub(crate) fn class(
     }
 }
 
-/// Tokens that end an answer to a plain prompt, beside the model's own.
-pub(crate) fn end_tokens(text: &ModelText, request: &CompletionRequest) -> Vec<u32> {
-    let mut tokens =
-        if is_fill(request) && !request.ignore_eos { text.fill_end_tokens() } else { Vec::new() };
-    if !matches!(request.prompts.first(), Some(Prompt::Chat(_))) {
-        tokens.extend(request.stops.iter().filter_map(|stop| text.special_token(stop)));
-    }
-    tokens
-}
-
 /// Tokenises a prompt, or refuses a model without marks.
 pub(crate) fn encode(
     text: &ModelText,

@@ -16,7 +16,7 @@ use crate::pipeline::image_files::{self, ImageFiles};
 use crate::pipeline::model_task::{require_task, task_mismatch};
 use crate::pipeline::next_turn;
 use crate::pipeline::prompt_size::{PromptSize, TOKEN_BYTES, estimate};
-use crate::pipeline::{reasoning, shown_schema};
+use crate::pipeline::{model_defaults, reasoning, shown_schema};
 use crate::request::completion::{CompletionRequest, Feature, FinalMessage, Prompt};
 use crate::request::images;
 use crate::request::lanes::LANES;
@@ -99,6 +99,9 @@ pub(crate) async fn resolve<B: Backend>(
     }
     require_task(model, ModelTask::Chat)?;
     let text = backend.text(model).await?;
+    if !std::mem::replace(&mut request.has_model_defaults, true) {
+        model_defaults::apply(text.defaults(), &mut request);
+    }
     let usable_context = usable_context(backend, model, origin);
     let (spec, is_vision_unknown) = vision_for(backend, model, request.messages()).await?;
     let (mut request, files) = match spec {
@@ -162,7 +165,7 @@ fn for_adopted(
     model: &ModelRecord,
     usable_context: u32,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
-    request.image_notes += images::replace_uploaded(request.messages_mut());
+    request.image_notes += images::replace_uploaded(request.messages_mut())?;
     let mut prompts = Vec::new();
     for prompt in &request.prompts {
         let tokens = estimate(prompt, &request.tools.definitions);

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::stall::StallDetector;
 use pomona_common::{Accounting, AnswerSource, Class, ModelRecord, Request, RequestId};
-use pomona_text::{AnswerParser, ModelText};
+use pomona_text::{AnswerParser, AnswerText, Decoding, ModelText};
 use serde_json::Value;
 
 use crate::backend::GenerationStream;
 use crate::pipeline::answer_plan::{AnswerPlan, Starter};
 use crate::pipeline::resolve::ResolvedPrompt;
 use crate::request::body::Lease;
-use crate::request::completion::{CompletionRequest, Prompt};
+use crate::request::completion::CompletionRequest;
 use crate::telemetry::caller_semaphore::CallerPermit;
 use crate::telemetry::ingress_stats::IngressStats;
 use crate::telemetry::reported::Reported;
@@ -102,7 +102,7 @@ impl Running {
     /// The first token of its prompt, where that is scored.
     pub(crate) fn first_scored(&self, choice: usize) -> Option<u32> {
         let first = self.prompt(choice).ids.first().copied();
-        first.filter(|_| self.request.scores_prompt())
+        first.filter(|_| self.request.echoes_logprobs())
     }
 
     /// Text of its prompt, where it is to be echoed.
@@ -135,9 +135,17 @@ impl Running {
         self.tally.finished(cost);
     }
 
+    /// Turns the tokens of one of the answers into text; `None` for a model that takes text.
+    pub(crate) fn decoder(&self, choice: usize) -> Option<AnswerText> {
+        Some(self.text.as_ref()?.answer(Decoding {
+            continues_text: !self.request.is_chat() || self.prompt(choice).start.is_begun,
+            keeps_special_tokens: self.request.keeps_special_tokens,
+        }))
+    }
+
     /// Separates the parts of one of the answers.
     pub(crate) fn parser(&self, choice: usize) -> AnswerParser {
-        let is_chat = matches!(self.request.prompts.first(), Some(Prompt::Chat(_)));
+        let is_chat = self.request.is_chat();
         match &self.text {
             Some(text) if is_chat => {
                 text.parser(&self.prompt(choice).start, self.request.tools.definitions.clone())

@@ -1,5 +1,6 @@
 //! Reserves a request's tokens, plans one [`Request`] for each prompt and choice, and starts the first few.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -221,10 +222,22 @@ impl Start<'_> {
         let Some(text) = &self.resolved.text else {
             return Vec::new();
         };
-        let mut tokens = fill::end_tokens(text, self.request);
-        if !self.request.ignore_eos {
+        let (request, mut tokens) = (self.request, Vec::new());
+        if !request.ignore_eos {
+            if fill::is_fill(request) {
+                tokens.extend(text.fill_end_tokens());
+            }
             tokens.extend(text.stop_tokens());
+            tokens.extend(text.turn_end_tokens().iter().filter(|_| request.is_chat()));
         }
+
+        // Answers are decoded without special tokens, so the engine has to look for those.
+        let stops = request.stops.iter().map(|stop| stop.trim());
+        let stops = stops.filter(|stop| !(request.is_chat() && text.is_inner_mark(stop)));
+        tokens.extend(stops.filter_map(|stop| text.special_token(stop)));
+
+        let mut seen = BTreeSet::new();
+        tokens.retain(|token| seen.insert(*token));
         tokens
     }
 
@@ -240,6 +253,8 @@ impl Start<'_> {
     /// Lists every field, so that a new one has to be decided here.
     fn work(&self, task: Task, prompt: &ResolvedPrompt, choice: u32, seed: u64) -> Request {
         let (class, class_reason) = self.class;
+        // An engine has one setting for the prompt and the answer.
+        let top_logprobs = self.sampling.top_logprobs.max(self.request.prompt_logprobs);
         Request {
             id: self.id,
             choice,
@@ -253,7 +268,8 @@ impl Start<'_> {
             resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
             stop_tokens: self.stop_tokens(),
-            sampling: Sampling { seed, ..self.sampling.clone() }.forbidding(&prompt.forbidden_tokens),
+            sampling: Sampling { seed, top_logprobs, ..self.sampling.clone() }
+                .forbidding(&prompt.forbidden_tokens),
             grammar: prompt.grammar.clone(),
             cache_salt: self.caller.cache_salt(),
             pools: self.pools.clone(),

@@ -74,6 +74,8 @@ pub(crate) struct CompletionRequest {
     /// The features that another protocol's names have set. Such fields were once ignored, so none gets a request
     /// refused.
     pub(crate) optional: Vec<Feature>,
+    /// Whether its model's system prompt and other defaults have been applied. A request may be resolved twice.
+    pub(crate) has_model_defaults: bool,
     /// Token ids of earlier turns, which go before the prompt: Ollama's `context`.
     pub(crate) context: Vec<u32>,
     /// Whether the answer has the context for a next turn.
@@ -120,6 +122,10 @@ pub(crate) struct CompletionRequest {
     pub(crate) wants_progress: bool,
     pub(crate) include_usage: bool,
     pub(crate) echo: bool,
+    /// Likeliest tokens to list at each position of the prompt, beside its own.
+    pub(crate) prompt_logprobs: Option<u32>,
+    /// Whether special tokens are a part of the answer's text.
+    pub(crate) keeps_special_tokens: bool,
     pub(crate) service_tier: Option<String>,
 }
 
@@ -131,6 +137,7 @@ impl CompletionRequest {
             prompts,
             final_message: FinalMessage::Unknown,
             optional: Vec::new(),
+            has_model_defaults: false,
             context: Vec::new(),
             returns_context: false,
             stored_bytes: 0,
@@ -158,8 +165,14 @@ impl CompletionRequest {
             wants_progress: false,
             include_usage: false,
             echo: false,
+            prompt_logprobs: None,
+            keeps_special_tokens: false,
             service_tier: None,
         }
+    }
+
+    pub(crate) fn is_chat(&self) -> bool {
+        matches!(self.prompts.first(), Some(Prompt::Chat(_)))
     }
 
     /// Empty unless it is a chat.
@@ -199,6 +212,11 @@ impl CompletionRequest {
 
     /// Whether log-probabilities of the prompt's own tokens are asked for.
     pub(crate) fn scores_prompt(&self) -> bool {
+        self.echoes_logprobs() || self.prompt_logprobs.is_some()
+    }
+
+    /// Whether the answer's log-probabilities begin with those of the prompt.
+    pub(crate) fn echoes_logprobs(&self) -> bool {
         self.echo && self.sampling.top_logprobs.is_some()
     }
 }

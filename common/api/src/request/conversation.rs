@@ -10,8 +10,9 @@ use pomona_text::{Call, Image, Message, ToolCall};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::request::attachments::{self, Unread};
 use crate::request::attribution;
-use crate::request::fields::{self, out_of_range, shown, too_many};
+use crate::request::fields::{self, out_of_range, too_many};
 
 const ID_CHARS: usize = 9;
 /// Stands between two texts of one message, in every protocol.
@@ -24,6 +25,10 @@ pub(crate) struct Content {
     pub(crate) images: Vec<Image>,
     /// See [`Message::tool_references`].
     pub(crate) tool_references: Vec<String>,
+    /// The first of the files that notes stand for.
+    pub(crate) unread: Option<Unread>,
+    /// Whether a part with text was added, apart from such notes.
+    pub(crate) has_own_text: bool,
 }
 
 impl Content {
@@ -58,6 +63,8 @@ impl Content {
             self.text.push_str(PART_SEPARATOR);
         }
 
+        self.has_own_text |= more.has_own_text || (more.unread.is_none() && !more.text.trim().is_empty());
+        self.unread = self.unread.take().or(more.unread);
         let offset = self.text.len();
         more.images.iter_mut().for_each(|image| image.at += offset);
         self.text.push_str(&more.text);
@@ -71,13 +78,6 @@ impl Content {
             tool_references: self.tool_references,
             ..Message::new(role, self.text)
         }
-    }
-
-    /// Stands in for an attachment that no model here reads. `what` has its article.
-    pub(crate) fn push_note(&mut self, what: &str, name: &Value) {
-        let name = name.as_str().map(|name| format!(" ({})", shown(name)));
-        let name = name.unwrap_or_default();
-        self.push_text(&format!("[{what}{name}, which this model cannot read]"));
     }
 }
 
@@ -100,6 +100,8 @@ pub(crate) struct Builder {
     messages: Vec<Message>,
     /// Names of the called tools, by the ids of the client's calls.
     calls: BTreeMap<String, String>,
+    /// By the index of its message: a file that is not read, and whether the message has text beside such files.
+    unread: BTreeMap<usize, (Unread, bool)>,
 }
 
 impl Builder {
@@ -111,6 +113,9 @@ impl Builder {
                 return;
             }
             content.cut(content.text.len() - kept);
+        }
+        if let Some(file) = content.unread.take() {
+            self.unread.insert(self.messages.len(), (file, content.has_own_text));
         }
         self.messages.push(content.into_message(role));
     }
@@ -172,13 +177,19 @@ impl Builder {
     }
 
     /// The conversation, with results right after their calls and in their order, since many templates do not name the
-    /// call of a result.
+    /// call of a result. A file that a user has just sent, and that is not read, gets it refused.
     pub(crate) fn finish(mut self, field: &str) -> Result<Vec<Message>, Failure> {
         if self.messages.is_empty() {
             return Err(out_of_range(field, "a list with at least one message for the model"));
         }
         if self.messages.len() > limits::MESSAGES {
             return Err(too_many(field, self.messages.len(), limits::MESSAGES));
+        }
+        let has_only_files = |at: usize| self.unread.get(&at).is_some_and(|(_, has_text)| !has_text);
+        if let Some((_, (file, _))) =
+            self.unread.range(attachments::just_sent(&self.messages, has_only_files)).next()
+        {
+            return Err(file.refusal(field));
         }
         for turn in self.messages.chunk_by_mut(|_, next| next.role != "assistant") {
             if let [first, rest @ ..] = turn {

@@ -16,9 +16,12 @@ use crate::request::completion::{
     CompletionRequest, FinalMessage, Protocol, is_unlimited, max_tokens, said, sampling, stops,
     template_variables,
 };
-use crate::request::fields::{asks, boolean, integer, text};
+use crate::request::fields::{asks, boolean, integer, text, unsupported};
 use crate::request::output::{Output as Format, of_format, output};
 use crate::request::reasoning::NO_EFFORT;
+use crate::request::refused;
+
+pub(crate) const PROMPT_LOGPROBS: &str = "prompt_logprobs";
 
 /// Each feature with its names, of which the first that sets it counts. A dot leads into an object.
 const NAMES: &[(Feature, &[&str])] = &[
@@ -73,13 +76,21 @@ const NAMES: &[(Feature, &[&str])] = &[
 /// Sets the features that a request's own protocol has left open.
 ///
 /// # Errors
-/// A `checked` name has an invalid value. Other names were once ignored, so their invalid values still are.
+/// A field cannot be obeyed, or a `checked` name has an invalid value. Other names were once ignored, so their invalid values still are.
 pub(crate) fn apply(
     fields: &Map<String, Value>,
     protocol: Protocol,
     checked: &[&str],
     request: &mut CompletionRequest,
 ) -> Result<(), Failure> {
+    refused::check(fields)?;
+    if value_of(fields, PROMPT_LOGPROBS).is_some() && request.prompt_logprobs.is_none() {
+        let text =
+            format!("`{PROMPT_LOGPROBS}` is supported only on `/v1/completions` and `/v1/chat/completions`");
+        return Err(unsupported(PROMPT_LOGPROBS, &text));
+    }
+    request.keeps_special_tokens |= boolean(fields, "skip_special_tokens")? == Some(false);
+
     for (feature, names) in NAMES {
         for (name, value) in names.iter().filter_map(|name| Some((*name, value_of(fields, name)?))) {
             if !is_open(*feature, protocol, request) {
@@ -145,7 +156,7 @@ fn is_open(feature: Feature, protocol: Protocol, request: &CompletionRequest) ->
         Choices => has_choices && request.choices == 1,
         Logprobs => has_choices && !request.echo && request.sampling.top_logprobs.is_none(),
         ThinkingBudget => request.thinking_budget.is_none() && request.effort.as_deref() != Some(NO_EFFORT),
-        Output => request.output.is_none() && protocol != Protocol::Infill && !request.scores_prompt(),
+        Output => request.output.is_none() && protocol != Protocol::Infill && !request.echoes_logprobs(),
         ParallelCalls => !request.tools.is_single,
         StreamUsage => has_choices && request.stream && !request.include_usage,
         ServiceTier => request.service_tier.is_none(),

@@ -55,9 +55,12 @@ pub(crate) fn file(url: &str) -> Result<Vec<u8>, Unreadable> {
         // Most often an SVG, for which the inspection has a remedy.
         return Ok(data.into());
     }
+    from_base64(data).ok_or(Unreadable::Encoding)
+}
+
+pub(crate) fn from_base64(data: &str) -> Option<Vec<u8>> {
     let plain = STANDARD_NO_PAD.decode(data.trim_end_matches('='));
-    let decoded = plain.or_else(|_| STANDARD_NO_PAD.decode(standard_alphabet(data)));
-    decoded.map_err(|_| Unreadable::Encoding)
+    plain.or_else(|_| STANDARD_NO_PAD.decode(standard_alphabet(data))).ok()
 }
 
 /// Accepts the line breaks of the `base64` command, and the alphabet for URLs.
@@ -79,7 +82,7 @@ pub(crate) fn all(messages: &[Message]) -> impl Iterator<Item = &Image> {
 /// Indexes of the images that a user has just sent. Only these get a request refused: a client repeats the others in
 /// every turn, so its conversation would be stuck.
 pub(crate) fn just_sent(messages: &[Message]) -> Range<usize> {
-    let count = match messages {
+    let count = match before_answer(messages) {
         // Results in chats have text only, so agents send a tool's images in a user message after it.
         [.., before, _] if before.role == "tool" => 0,
         [.., last] if last.role == "user" => last.images.len(),
@@ -89,10 +92,17 @@ pub(crate) fn just_sent(messages: &[Message]) -> Range<usize> {
     end - count..end
 }
 
-/// Refuses a file that a user has just sent to a text-only model.
+/// The messages without an assistant's final text, which the answer continues.
+pub(crate) fn before_answer(messages: &[Message]) -> &[Message] {
+    match messages {
+        [before @ .., last] if last.role == "assistant" && last.tool_calls.is_empty() => before,
+        all => all,
+    }
+}
+
+/// Refuses an image that a user has just sent to a text-only model.
 pub(crate) fn check_for_text_model(messages: &[Message]) -> Result<(), Failure> {
-    let mut sent = all(messages).skip(just_sent(messages).start);
-    if sent.all(|image| image.url == UPLOADED) {
+    if just_sent(messages).is_empty() {
         return Ok(());
     }
     Err(unsupported(
@@ -151,8 +161,14 @@ pub(crate) fn replace_all(messages: &mut [Message]) -> u32 {
 }
 
 /// Prepares a conversation for another program's server, which knows no uploads of ours. Returns the number of notes.
-pub(crate) fn replace_uploaded(messages: &mut [Message]) -> u32 {
-    replace(messages, |_, image| (image.url == UPLOADED).then(|| NOTE.to_owned()))
+///
+/// # Errors
+/// A user has just sent an upload.
+pub(crate) fn replace_uploaded(messages: &mut [Message]) -> Result<u32, Failure> {
+    if all(messages).skip(just_sent(messages).start).any(|image| image.url == UPLOADED) {
+        return Err(unsupported(&format!("the last message has an image, but {}", Unreadable::Uploaded)));
+    }
+    Ok(replace(messages, |_, image| (image.url == UPLOADED).then(|| NOTE.to_owned())))
 }
 
 #[cfg(test)]
@@ -203,7 +219,8 @@ mod tests {
         for (messages, is_refused) in [
             (vec![user(&["a"])], true),
             (vec![user(&["a"]), user(&[UPLOADED, "b"])], true),
-            (vec![user(&["a"]), user(&[UPLOADED])], false),
+            (vec![user(&["a"]), user(&[UPLOADED])], true),
+            (vec![user(&["a"]), Message::new("assistant", "It shows")], true),
             (vec![user(&["a"]), user(&[])], false),
             (vec![with_images("tool", &["a"])], false),
             (vec![with_images("tool", &[]), user(&["a"])], false),

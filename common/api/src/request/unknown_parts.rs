@@ -1,16 +1,17 @@
-//! Reads items, blocks and parts of a type that no protocol here knows. Clients add types all the time, and one in a
-//! history must not end its conversation.
+//! Reads the items, blocks and parts that a protocol does not read itself: files, and unknown types. Clients add types all
+//! the time, and one in a history must not end its conversation.
 
 use pomona_common::Failure;
 use serde_json::Value;
 
+use crate::request::attachments;
 use crate::request::conversation::{Content, joined};
 use crate::request::fields::wrong_type;
 
 /// Fields in which the known types have their text, or their parts.
 const TEXT_FIELDS: [&str; 6] = ["text", "content", "summary", "output", "stdout", "stderr"];
 
-/// The text of a part, or else a note in its place. `what` is the protocol's word for such parts.
+/// The text of a part or of its file, or else a note in its place. `what` is the protocol's word for such parts.
 ///
 /// # Errors
 /// The part has no type at all.
@@ -21,11 +22,12 @@ pub(crate) fn read(at: &str, what: &str, part: &Value) -> Result<Content, Failur
 
     let mut texts = Vec::new();
     collect_texts(part, &mut texts);
-    let mut content = Content::from(joined(texts.iter()));
     if texts.is_empty() {
-        content.push_note("An item", &part["type"]);
+        let note = || (attachments::note("An item", part["type"].as_str()), None);
+        let (text, unread) = attachments::read(part).unwrap_or_else(note);
+        return Ok(Content { unread, ..text.into() });
     }
-    Ok(content)
+    Ok(joined(texts.iter()).into())
 }
 
 fn collect_texts<'a>(value: &'a Value, texts: &mut Vec<&'a str>) {

@@ -243,11 +243,16 @@ async fn a_cloud_gets_notes_and_never_a_new_image() {
 }
 
 #[tokio::test]
-async fn an_adopted_server_gets_addresses_unread_and_notes_for_uploads() {
+async fn an_adopted_server_gets_addresses_unread_and_notes_for_older_uploads() {
     let (seer, address) = (Seer::new(Cluster::Current), "https://example.invalid/a.png");
     let mut body = conversation(Protocol::Responses, Turn::Last, address);
     body["model"] = "adopted".into();
     body["input"][0]["content"][1] = json!({ "type": "input_image", "file_id": "file-1" });
+    let later = [("assistant", "A pear."), ("user", "Sure?")];
+    body["input"]
+        .as_array_mut()
+        .unwrap()
+        .extend(later.map(|(role, text)| json!({ "role": role, "content": text })));
     let answer = seer.ask(Protocol::Responses.path(), &body).await;
     assert_eq!(answer["usage"]["unseen_images"], 1);
     let request = seer.take().remove(0);

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, Response};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::{
-    Accounting, Failure, FinishReason, GenerationEvent, ModelRecord, NodeId, Request, Reuse,
+    Accounting, Failure, FinishReason, GenerationEvent, ModelRecord, NodeId, Request, Reuse, Task,
 };
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc::Sender;
@@ -18,7 +18,7 @@ use crate::access::Caller;
 use crate::protocols::handlers::complete;
 use crate::request::completion::{Endpoint, Protocol};
 
-const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}{# </think> #}(assistant){{ '(off)' if enable_thinking is false }}";
+pub(super) const TEMPLATE: &str = "{% for m in messages %}({{ m.role }}){{ m.content }}{% endfor %}{# </think> #}(assistant){{ '(off)' if enable_thinking is false }}";
 /// What the model says when an answer is resumed.
 pub(super) const RESUMED: &str = "Twelve.";
 /// The model adds nothing to a prompt that ends with this.
@@ -32,7 +32,7 @@ pub(super) struct Reciter {
     say: String,
     /// What it says when an answer is resumed.
     resumed: &'static str,
-    template: &'static str,
+    template: String,
     /// Texts of its added tokens, whose ids begin at 128.
     added: &'static [&'static str],
     /// Most tokens in a chunk.
@@ -57,8 +57,13 @@ impl Reciter {
         Arc::new(Self { resumed: "", ..Self::with_added(say, &[]) })
     }
 
-    pub(super) fn with_template(say: &str, template: &'static str) -> Arc<Self> {
-        Arc::new(Self { template, ..Self::with_added(say, &[]) })
+    pub(super) fn with_template(say: &str, template: &str) -> Arc<Self> {
+        Self::with_tokens(say, template, &[])
+    }
+
+    /// A reciter with special tokens, whose ids begin at 128.
+    pub(super) fn with_tokens(say: &str, template: &str, added: &'static [&'static str]) -> Arc<Self> {
+        Arc::new(Self { template: template.to_owned(), ..Self::with_added(say, added) })
     }
 
     pub(super) fn without_shown_schemas(say: &str) -> Arc<Self> {
@@ -81,7 +86,7 @@ impl Reciter {
         Self {
             say: say.to_owned(),
             resumed: RESUMED,
-            template: TEMPLATE,
+            template: TEMPLATE.to_owned(),
             added,
             width: 1,
             reuse: None,
@@ -141,6 +146,11 @@ async fn recite(
 ) {
     let mut position = request.resume.len() as u32;
     let mut reason = FinishReason::Stop;
+    if request.task == Task::Score {
+        let tokens = request.prompt[1..].to_vec();
+        let logprobs = tokens.iter().map(|token| logprob_of(*token, &request)).collect();
+        let _ = sender.send(GenerationEvent::Prompt(Chunk { position: 1, tokens, logprobs })).await;
+    }
     let say: Vec<char> = say.chars().collect();
     for characters in say.chunks(width) {
         if characters == [PAUSE] {
@@ -152,7 +162,7 @@ async fn recite(
         let count = tokens.len();
         if count > 0 {
             let scored = tokens.iter().filter(|_| request.sampling.top_logprobs.is_some());
-            let logprobs = scored.map(|token| logprob_of(*token)).collect();
+            let logprobs = scored.map(|token| logprob_of(*token, &request)).collect();
             let chunk = Chunk { position, tokens, logprobs };
             let _ = sender.send(GenerationEvent::Chunk(chunk)).await;
             position += count as u32;
@@ -178,8 +188,10 @@ async fn recite(
     let _ = sender.send(GenerationEvent::Finished { reason, accounting }).await;
 }
 
-fn logprob_of(token: u32) -> TokenLogprob {
-    TokenLogprob { logprob: -(token as f32), top: Vec::new() }
+/// The likeliest tokens are always `A`, `B` and so on.
+fn logprob_of(token: u32, request: &Request) -> TokenLogprob {
+    let top = (u32::from('A')..).take(request.sampling.top_logprobs.unwrap_or(0) as usize);
+    TokenLogprob { logprob: -(token as f32), top: top.map(|token| (token, -(token as f32))).collect() }
 }
 
 impl Fake for Reciter {
@@ -200,7 +212,7 @@ impl Fake for Reciter {
         let tokenizer = json!({
             "version": "1.0", "decoder": { "type": "Fuse" }, "model": model, "added_tokens": added.collect::<Value>(),
         });
-        bundle(&tokenizer.to_string(), self.template, 128 + self.added.len() as u32)
+        bundle(&tokenizer.to_string(), &self.template, 128 + self.added.len() as u32)
     }
 
     fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {

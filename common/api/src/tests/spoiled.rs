@@ -13,7 +13,8 @@ use crate::access::Caller;
 use crate::protocols::handlers::complete;
 use crate::request::completion::{Endpoint, Protocol};
 
-const TOKENIZER: &str = r#"{"version":"1.0","model":{"type":"BPE","vocab":{"a":0,"x":1},"merges":[]}}"#;
+const TOKENIZER: &str =
+    r#"{"version":"1.0","decoder":{"type":"Fuse"},"model":{"type":"BPE","vocab":{"a":0,"x":1},"merges":[]}}"#;
 
 /// Its first answers are the wrong token `x`, and all others are `a`.
 struct Spoiling {

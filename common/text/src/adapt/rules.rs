@@ -90,6 +90,8 @@ impl Rules {
 const SECOND_CALL: usize = 9;
 /// Marks the definition of the tool.
 const DESCRIPTION: &str = "A path.";
+/// The tool's name, which no template's own text has.
+pub(super) const TOOL_NAME: &str = "read_probe";
 
 /// Digits pass unchanged through filters of case and of JSON.
 pub(super) fn marker(position: usize) -> String {
@@ -102,7 +104,7 @@ pub(super) fn conversation(turns: &str) -> Vec<Message> {
     let call = |nth: usize, position: usize| ToolCall {
         id: id(nth),
         kind: "function",
-        function: Call { name: "read".into(), arguments: json!({ "path": marker(position) }) },
+        function: Call { name: TOOL_NAME.into(), arguments: json!({ "path": marker(position) }) },
     };
     let calls = |tool_calls| Message { tool_calls, ..Message::new("assistant", "") };
     let message = |(at, letter)| match letter {
@@ -113,7 +115,7 @@ pub(super) fn conversation(turns: &str) -> Vec<Message> {
         'p' => calls(vec![call(0, at), call(1, SECOND_CALL)]),
         'r' => Message {
             tool_call_id: Some(id(turns[..at].matches('r').count())),
-            name: Some("read".into()),
+            name: Some(TOOL_NAME.into()),
             ..Message::new("tool", marker(at))
         },
         _ => Message::new("assistant", ""),
@@ -124,5 +126,5 @@ pub(super) fn conversation(turns: &str) -> Vec<Message> {
 pub(super) fn tool() -> Value {
     let path = json!({ "type": "string", "description": DESCRIPTION });
     let parameters = json!({ "type": "object", "properties": { "path": path }, "required": ["path"] });
-    json!({ "type": "function", "function": { "name": "read", "description": "Reads.", "parameters": parameters } })
+    json!({ "type": "function", "function": { "name": TOOL_NAME, "description": "Reads.", "parameters": parameters } })
 }

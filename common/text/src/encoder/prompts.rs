@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::EncoderSpec;
+use pomona_common::{EncoderSpec, hex};
 
 use super::{InputError, InputTokens};
 use crate::ModelText;
@@ -41,7 +41,5 @@ impl ModelText {
 
 fn of_template(template: &str) -> Option<BTreeMap<String, String>> {
     let (_, digits) = template.strip_suffix(END)?.split_once(START)?;
-    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    let json: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
-    serde_json::from_slice(&json?).ok()
+    serde_json::from_slice(&hex::decode(digits)?).ok()
 }

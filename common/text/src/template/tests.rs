@@ -56,8 +56,8 @@ fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
     let asked = Message { tool_calls: vec![call], ..Message::new("assistant", "") };
     let messages =
         [Message::new("user", "hi"), asked, Message::new("tool", "text of a"), Message::new("user", "and?")];
-    let knows = "{{ tools[0].function.name }}{% for m in messages %}|{{ m.role }}:{{ m.content }}{% for c in m.tool_calls %}{{ c.function.arguments | tojson }}{% endfor %}{% endfor %}";
-    let expected = "read|user:hi|assistant:{\"path\": \"a\"}|tool:text of a|user:and?";
+    let knows = "{{ tools[0].function.name }}{% for m in messages %}|{{ m.role }}:{{ m.content }}{% for c in m.tool_calls %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}{% endfor %}";
+    let expected = "read|user:hi|assistant:<tool_call>{\"name\": \"read\", \"arguments\": {\"path\": \"a\"}}</tool_call>|tool:text of a|user:and?";
     assert_eq!(render(knows, &messages, &tools)?, expected);
     let plain = "{% for m in messages %}|{{ m.role }}: {{ m.content }}{% endfor %}";
     let rendered = render(plain, &messages, &tools)?;
@@ -70,12 +70,13 @@ fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
     assert_eq!(turns.next(), Some("user: hi"));
     assert!(turns.next().is_some_and(|turn| turn.contains("<tool_call>\n{")));
     assert!(turns.next().is_some_and(|turn| turn.contains("text of a") && turn.ends_with("\n\nand?")));
-    let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}|{{ m.content }}{% for c in m.tool_calls %}{{ c.function.arguments.path }}{% endfor %}{% endfor %}|{{ tools | length }}";
+    let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}|{{ m.content }}{% for c in m.tool_calls %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}{% endfor %}|{{ tools[0].function.name }}";
     let twice = Message {
         tool_calls: [&messages[1].tool_calls[..], &messages[1].tool_calls[..]].concat(),
         ..Message::new("assistant", "")
     };
-    assert_eq!(render(strict, &[twice], &tools)?, "|a|a|1");
+    let one = r#"|<tool_call>{"name": "read", "arguments": {"path": "a"}}</tool_call>"#;
+    assert_eq!(render(strict, &[twice], &tools)?, format!("{one}{one}|read"));
     Ok(())
 }
 
@@ -145,7 +146,7 @@ fn structured_output_uses_the_final_channel() -> Result<(), Box<dyn std::error::
 /// As Flint's template has them: key tags and reasoning, but no switch for that.
 #[test]
 fn empty_reasoning_turns_it_off_where_the_template_cannot() -> Result<(), TemplateError> {
-    let source = "{# tools <tool_call><arg_key></think> #}<|assistant|>";
+    let source = "{{ tools }}{# <tool_call><arg_key></think> #}<|assistant|>";
     let tools = [read_tool()];
     let any = RequiredTool::Any;
     for (special, thinks, required, end) in [
@@ -159,7 +160,7 @@ fn empty_reasoning_turns_it_off_where_the_template_cannot() -> Result<(), Templa
             variables: &Map::from_iter([(THINKING.to_owned(), serde_json::Value::Bool(thinks))]),
             ..conversation(&hello(), &tools)
         })?;
-        assert_eq!(rendered.text, format!("<|assistant|>{end}"));
+        assert!(rendered.text.ends_with(&format!("<|assistant|>{end}")), "{}", rendered.text);
     }
     Ok(())
 }
@@ -196,7 +197,7 @@ fn a_required_call_and_a_schema_keep_a_start_that_depends_on_reasoning() -> Resu
     let (any, typed) = (RequiredTool::Any, pomona_grammar::regex("[0-9]"));
     for end in ["<think>", ""] {
         let source = format!(
-            "{{{{ 'Reason.' if enable_thinking is not false }}}}{{{{ messages[0].content }}}}{{# tools <tool_call></think> #}}{end}"
+            "{{{{ 'Reason.' if enable_thinking is not false }}}}{{{{ messages[0].content }}}}{{{{ tools }}}}{{# <tool_call></think> #}}{end}"
         );
         for (required, grammar) in [(Some(&any), None), (None, Some(&*typed))] {
             let rendered = template(&source, &["</think>"])?.render(&Conversation {
@@ -287,7 +288,7 @@ fn calls_and_results_that_a_template_drops_are_written_as_text() -> Result<(), T
         ("[TOOL_CALLS][ARGS]", all, "|[TOOL_CALLS]read[ARGS]{\"path\": \"a\"}|"),
         ("", all, "|{\"name\": \"read\", \"parameters\": {\"path\": \"a\"}}|"),
     ] {
-        let prompt = render(&format!("{{# tools {marks} #}}{turns}"), &messages, &[read_tool()])?;
+        let prompt = render(&format!("{{{{ tools }}}}{{# {marks} #}}{turns}"), &messages, &[read_tool()])?;
         assert!(prompt.contains(expected) && prompt.contains("pears"), "{marks} {turns}: {prompt}");
     }
     Ok(())

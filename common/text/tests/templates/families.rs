@@ -128,7 +128,7 @@ impl Model {
     /// Decodes and parses token by token. Returns the reasoning, the text and the calls.
     fn parse(&self, prompt: &Rendered, answer: &str) -> (String, String, Vec<Call>) {
         let mut parser = self.text.parser(&prompt.start, self.tools.clone().into());
-        let (mut decoder, mut parts) = (self.text.answer(), Vec::new());
+        let (mut decoder, mut parts) = (self.text.answer(pomona_text::Decoding::default()), Vec::new());
         for token in self.text.encode(answer).unwrap() {
             parts.extend(parser.push(&decoder.push(token)));
         }

@@ -1,18 +1,20 @@
-//! Finds the GGUF file of a model in Ollama's store.
+//! Finds the GGUF file and the Modelfile's lines of a model in Ollama's store.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use pomona_common::plain_text::{self, UTF_8};
+use pomona_store::Modelfile;
 use serde_json::Value;
 
-use super::{no_model, refuse_absent_store};
+use super::{Located, no_model, refuse_absent_store};
 use crate::pull::source::is_path;
 use crate::pull::{PullError, io_error};
 
 /// Ollama's two names for its own registry.
 const REGISTRIES: [&str; 2] = ["ollama.com", "registry.ollama.ai"];
 
-pub(super) fn locate(name: &str, stores: &[PathBuf]) -> Result<PathBuf, PullError> {
+pub(super) fn locate(name: &str, stores: &[PathBuf]) -> Result<Located, PullError> {
     let (model, tag) = match name.rsplit_once(':') {
         Some((model, tag)) if !tag.contains('/') => (model, tag),
         _ => (name, "latest"),
@@ -48,7 +50,28 @@ pub(super) fn locate(name: &str, stores: &[PathBuf]) -> Result<PathBuf, PullErro
         return Err(no_model(Path::new(name), problem));
     }
     let weights = layer(manifest, "model").and_then(|layer| blob(store, layer));
-    weights.ok_or_else(|| no_model(&path, "its manifest lists no weights"))
+    let weights = weights.ok_or_else(|| no_model(&path, "its manifest lists no weights"))?;
+    Ok(Located { path: weights, modelfile: Some(modelfile(name, store, manifest)?) })
+}
+
+fn modelfile(name: &str, store: &Path, manifest: &Value) -> Result<Modelfile, PullError> {
+    let path = |kind: &str| layer(manifest, kind).and_then(|layer| blob(store, layer));
+    let json = |kind: &str| path(kind).map_or(Ok(Value::Null), |path| read(&path));
+    let system = match path("system") {
+        Some(path) => {
+            let bytes = fs::read(&path).map_err(io_error(&path))?;
+            plain_text::decode(&bytes, UTF_8)
+                .map_err(|error| no_model(&path, error.to_string()))?
+                .into_owned()
+        }
+        None => String::new(),
+    };
+    Modelfile::new(system, &json("params")?, &json("messages")?).map_err(|problem| {
+        no_model(
+            Path::new(name),
+            format!("{problem}: correct its Modelfile, run `ollama create`, and pull again"),
+        )
+    })
 }
 
 /// The paths in a store at which Ollama looks, in its order. Version 0.40 brought `manifests-v2`.
@@ -149,7 +172,7 @@ mod tests {
             "registry.ollama.ai/library/m:both",
             "office.test:5000/team/m",
         ] {
-            assert_eq!(locate(name, &stores).unwrap(), stores[1].join("blobs/sha256-bb"), "{name}");
+            assert_eq!(locate(name, &stores).unwrap().path, stores[1].join("blobs/sha256-bb"), "{name}");
         }
         for (name, words) in [
             ("m", "adapter"),

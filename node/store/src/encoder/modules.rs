@@ -68,7 +68,7 @@ pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>,
     let pooling = match (has_pooling, files.pooling.is_null()) {
         (false, _) => None,
         (true, false) => Some(pooling_of(&files.pooling)?),
-        (true, true) => Some(pooling_of_conversion(&config, family)?),
+        (true, true) => Some(pooling_of_conversion(family)?),
     };
     let dense = match modules.iter().filter(|module| **module == "Dense").count() {
         2 if files.dense.is_empty() && family == Some(Family::EmbeddingGemma) => {
@@ -124,14 +124,13 @@ fn dense_layers(files: &Sidecars) -> Result<Vec<DenseLayer>, String> {
 }
 
 /// Conversions to MLX drop subfolders, and with them the pooling's file.
-fn pooling_of_conversion(config: &Value, family: Option<Family>) -> Result<&'static str, String> {
+fn pooling_of_conversion(family: Option<Family>) -> Result<&'static str, String> {
     match family {
         // In a decoder only the last token has seen the whole text.
         None => Ok("last"),
-        // As mlx-embeddings runs them.
-        Some(Family::ModernBert) if config["classifier_pooling"] == "cls" => Ok("cls"),
-        Some(Family::ModernBert | Family::NomicBert | Family::EmbeddingGemma) => Ok("mean"),
-        Some(Family::Bert | Family::Mpnet) => {
+        Some(Family::EmbeddingGemma) => Ok("mean"),
+        // Models of these families pool either way, and nothing else in their files says which.
+        Some(Family::Bert | Family::Mpnet | Family::ModernBert | Family::NomicBert) => {
             Err("1_Pooling/config.json is missing: copy it from the original model".into())
         }
     }

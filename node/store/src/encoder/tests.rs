@@ -145,6 +145,16 @@ fn unsupported_sidecars_are_refused_by_name() {
 }
 
 #[test]
+fn a_conversion_without_its_pooling_is_refused_unless_its_family_has_only_one() {
+    let files = sidecars(&["Transformer", "Pooling"], Value::Null);
+    for family in ["modernbert", "nomic_bert"] {
+        let config = bert(&json!({ "model_type": family, "classifier_pooling": "mean" }));
+        assert!(fold(config, &files).unwrap_err().contains("1_Pooling/config.json"), "{family}");
+    }
+    assert!(fold(qwen3(), &files).is_ok());
+}
+
+#[test]
 fn unsupported_or_contradictory_config_is_refused_by_name() {
     for (extra, word) in [
         (json!({ "position_embedding_type": "alibi" }), "alibi"),

@@ -199,8 +199,13 @@ fn embedding_gemma<'a>(metadata: &Metadata<'a>) -> Result<Model<'a>, String> {
     }
     // llama.cpp's converter leaves the modules out unless it is asked for them.
     let widths = GEMMA_DENSE.iter().map_while(|names| names.iter().find_map(|name| rows(gguf, name)));
-    let linear = |width: u64| DenseLayer { width: width as u32, has_tanh: false };
-    config[SECTION]["dense"] = json!(widths.map(linear).collect::<Vec<_>>());
+    let dense: Vec<_> = widths.map(|width| DenseLayer { width: width as u32, has_tanh: false }).collect();
+    if dense.len() < GEMMA_DENSE.len() {
+        return Err("it lacks EmbeddingGemma's dense layers, so its vectors would be wrong: pull the original model, or \
+                    convert it with llama.cpp's `--sentence-transformers-dense-modules`"
+            .into());
+    }
+    config[SECTION]["dense"] = json!(dense);
     let mut tensors = Vec::new();
     for (name, tensor) in &gguf.tensors {
         let stored = match GEMMA_DENSE.iter().position(|names| names.contains(&name.as_str())) {

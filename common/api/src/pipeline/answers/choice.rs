@@ -64,6 +64,8 @@ pub(crate) struct Choice {
     pub(crate) token_ids: Option<Vec<u32>>,
     /// First token of a scored prompt, until it is sent.
     pub(crate) first_of_prompt: Option<u32>,
+    /// Log-probabilities of the prompt's tokens after the first, where the answer lists them apart.
+    pub(crate) prompt_logprobs: Vec<TokenLogprob>,
     /// `None` once it is used, and for text from another program's server.
     pub(crate) continuation: Option<Continuation>,
     /// Whether the model has ended within its reasoning, and neither text nor a call has come since.
@@ -98,7 +100,7 @@ impl Choice {
             } else {
                 Logprobs::All(Vec::new())
             },
-            text: running.text.as_deref().map(ModelText::answer),
+            text: running.decoder(index),
             reader: Reader::new(running.parser(index), stops, is_single, request.stream)
                 .with_line_limits(request.line_limits)
                 .with_allowed_tools(request.tools.allowed_names()),
@@ -108,6 +110,7 @@ impl Choice {
             reasoning_tokens: 0,
             token_ids: request.returns_context.then(Vec::new),
             first_of_prompt: running.first_scored(index),
+            prompt_logprobs: Vec::new(),
             continuation: work.map(|work| Continuation::new(request.thinking_budget, work.clone())),
             owes_answer: false,
             first_part: None,
@@ -124,8 +127,9 @@ impl Choice {
 
     /// Reads an answer that has no token yet as that of its new plan.
     pub(crate) fn begin_again(&mut self, running: &Running, index: usize) {
-        let Self { reader, continuation, .. } = Self::new(running, index);
-        (self.reader, self.continuation) = (reader, continuation);
+        let Self { text, reader, continuation, .. } = Self::new(running, index);
+        (self.text, self.reader, self.continuation) = (text, reader, continuation);
+        self.prompt_logprobs.clear();
     }
 
     /// Ends a generation; another one continues the answer.

@@ -1,7 +1,7 @@
 //! Continues an answer behind the mark that ends its reasoning, as if the model had written it: at a budget of tokens, or
 //! where the model ends without closing its reasoning. Every node from 0.1.0 on resumes answers, as after a failover.
 
-use pomona_common::Request;
+use pomona_common::{Request, Task};
 
 /// The means to continue one answer, once.
 #[derive(Debug)]
@@ -29,6 +29,10 @@ impl Continuation {
     pub(crate) fn after(self, mark: &[u32]) -> Option<Request> {
         let mut request = self.request;
         request.resume.extend(mark);
+        if request.task == Task::Score {
+            // The first generation has scored the prompt.
+            request.task = Task::Generate;
+        }
         (!mark.is_empty() && request.resume.len() < request.max_tokens as usize).then_some(request)
     }
 }

@@ -1,6 +1,7 @@
 //! Answers as OpenAI's chats and plain completions have them.
 
 use pomona_common::Class;
+use pomona_common::protocol::generation::TokenLogprob;
 use pomona_text::{Call, ModelText};
 use serde_json::{Value, json};
 
@@ -39,11 +40,17 @@ impl Format for ChatFormat {
                 }
                 _ => self.logprobs(running, &choice.logprobs),
             };
+            if !self.is_chat {
+                add_prompt_logprobs(&mut body, answers, index);
+            }
             body["finish_reason"] = finish_reason(&choice.ending).into();
             body
         };
         let mut body = self.head(running, false);
         body["choices"] = choices.iter().enumerate().map(choice).collect();
+        if self.is_chat {
+            add_prompt_logprobs(&mut body, answers, 0);
+        }
         body["usage"] = usage(answers);
         body["pomona"] = accounting_json(answers);
         body
@@ -289,4 +296,26 @@ fn text_logprobs(text: &ModelText, logprobs: &[Scored]) -> Value {
         "token_logprobs": logprobs.iter().map(own).collect::<Vec<_>>(),
         "top_logprobs": logprobs.iter().map(top).collect::<Vec<_>>(),
     })
+}
+
+/// vLLM's shape: null for the first token, and then an object by token id, whose first member is the prompt's own token.
+fn add_prompt_logprobs(body: &mut Value, answers: &Answers, choice: usize) {
+    let running = &answers.running;
+    let Some(text) = running.text.as_ref().filter(|_| running.request.prompt_logprobs.is_some()) else {
+        return;
+    };
+    let position = |(own, logprob): (&u32, &TokenLogprob)| {
+        let member = |(token, value): (u32, f32)| {
+            // Engines report no rank beyond the listed tokens.
+            let rank = logprob.top.iter().position(|(other, _)| *other == token).map(|at| at + 1);
+            (
+                token.to_string(),
+                json!({ "logprob": value, "rank": rank, "decoded_token": text.token_text(token) }),
+            )
+        };
+        let tokens = [(*own, logprob.logprob)].into_iter().chain(logprob.top.iter().copied());
+        Value::Object(tokens.map(member).collect())
+    };
+    let later = running.prompt(choice).ids.iter().skip(1).zip(answers.prompt_logprobs(choice));
+    body["prompt_logprobs"] = [Value::Null].into_iter().chain(later.map(position)).collect();
 }

@@ -19,21 +19,9 @@ use crate::request::tools::{ToolChoice, Tools};
 use crate::request::unknown_parts;
 use crate::request::{field_names, images};
 
-/// Fields that would change the answer and are not offered.
-const REFUSED: [&str; 12] = [
-    "adapters",
-    "audio",
-    "draft_model",
-    "functions",
-    "grammar",
-    "guided_grammar",
-    "logits_processors",
-    "lora",
-    "prediction",
-    "stop_token_ids",
-    "suffix",
-    "web_search_options",
-];
+/// OpenAI's fields that would change the answer and are not offered, beside those that every protocol refuses.
+const REFUSED: [&str; 6] =
+    ["audio", "draft_model", "functions", "prediction", "suffix", "web_search_options"];
 const BUDGET: &str = "thinking_budget";
 
 pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
@@ -59,9 +47,6 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let mut fields = object(body)?;
     let prompts = crate::pipeline::fill::with_suffix(prompts(&fields)?, &mut fields)?;
     refuse(&fields, &["tools"])?;
-    if integer(&fields, "best_of", 1, 20)?.is_some_and(|best_of| best_of != 1) {
-        return Err(unsupported("best_of", "`best_of` is not supported"));
-    }
     let echo = boolean(&fields, "echo")?.unwrap_or(false);
     // Nothing but the prompt is asked for then.
     let is_prompt_alone = echo && fields.get("max_tokens").is_some_and(|max| *max == 0);
@@ -69,6 +54,12 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
         fields.remove("max_tokens");
     }
     let mut request = common(&fields, prompts)?;
+    // With as many candidates as answers, none is dropped.
+    if integer(&fields, "best_of", 1, limits::CHOICES.into())?
+        .is_some_and(|best_of| best_of > request.choices.into())
+    {
+        return Err(unsupported("best_of", "a `best_of` above `n` is not supported"));
+    }
     request.echo = echo;
     if is_prompt_alone {
         request.max_tokens = Some(0);
@@ -79,7 +70,7 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
     }
     let limit = i64::from(limits::TOP_LOGPROBS);
     request.sampling.top_logprobs = integer(&fields, "logprobs", 0, limit)?.map(|top| top as u32);
-    if let (true, Some(output)) = (request.scores_prompt(), &request.output) {
+    if let (true, Some(output)) = (request.echoes_logprobs(), &request.output) {
         let text = format!("`echo` with `logprobs` cannot have a `{}`", output.field);
         return Err(Failure::invalid(&output.field, InvalidCode::InvalidValue, text));
     }
@@ -112,6 +103,7 @@ fn common(fields: &Map<String, Value>, prompts: Vec<Prompt>) -> Result<Completio
         stops: stops(fields, "stop")?,
         choices: integer(fields, "n", 1, most)?.unwrap_or(1) as u32,
         stream,
+        prompt_logprobs: prompt_logprobs(fields, stream)?,
         include_usage: stream_options(fields, stream)?,
         service_tier: text(fields, "service_tier")?,
         ..CompletionRequest::new(model, prompts)
@@ -221,8 +213,6 @@ fn parts_of(at: &str, parts: &[Value]) -> Result<Content, Failure> {
                 let url = url.ok_or_else(|| wrong_type(at, "images with an `image_url.url`"))?;
                 content.push_image(url.to_owned(), images::detail(&part["image_url"]["detail"]));
             }
-            Some("file") => content.push_note("A document", &part["file"]["filename"]),
-            Some("input_audio" | "audio_url" | "video_url") => content.push_note("A recording", &Value::Null),
             Some("thinking" | "redacted_thinking" | "reasoning") => {}
             _ => content.append(unknown_parts::read(at, "parts", part)?),
         }
@@ -310,6 +300,16 @@ fn top_logprobs(fields: &Map<String, Value>) -> Result<Option<u32>, Failure> {
         }
         (false, _) => Ok(None),
     }
+}
+
+/// vLLM's field. As there, a stream has no place for its answer.
+fn prompt_logprobs(fields: &Map<String, Value>, stream: bool) -> Result<Option<u32>, Failure> {
+    let name = field_names::PROMPT_LOGPROBS;
+    let top = integer(fields, name, 0, i64::from(limits::TOP_LOGPROBS))?;
+    if top.is_some() && stream {
+        return Err(unsupported(name, &format!("`{name}` needs `stream: false`")));
+    }
+    Ok(top.map(|top| top as u32))
 }
 
 fn stream_options(fields: &Map<String, Value>, stream: bool) -> Result<bool, Failure> {

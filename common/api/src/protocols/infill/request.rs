@@ -16,8 +16,7 @@ use crate::request::fields::{
 use crate::request::line_limits::LineLimits;
 
 /// Fields that would change the answer and are not offered.
-const REFUSED: [&str; 7] =
-    ["dry_multiplier", "dynatemp_range", "grammar", "json_schema", "lora", "n_probs", "xtc_probability"];
+const REFUSED: [&str; 5] = ["dry_multiplier", "dynatemp_range", "json_schema", "n_probs", "xtc_probability"];
 const MAX_INTEGER: i64 = 1 << 24;
 
 pub(crate) fn parse(body: &[u8]) -> Result<(CompletionRequest, InfillFormat), Failure> {

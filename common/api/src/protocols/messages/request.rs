@@ -19,7 +19,7 @@ use crate::request::fields::{
 use crate::request::images::UPLOADED;
 use crate::request::output::of_format;
 use crate::request::tools::{ToolChoice, Tools, function, hosted_only};
-use crate::request::{field_names, reasoning, unknown_parts};
+use crate::request::{attachments, field_names, reasoning, unknown_parts};
 
 /// Names of OpenAI's chats whose invalid values are refused.
 const CHECKED: [&str; 6] =
@@ -28,7 +28,7 @@ const CHECKED: [&str; 6] =
 /// Reads a request. `metadata`, `context_management` and `cache_control` say nothing to a model.
 pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let fields = object(body)?;
-    refuse(&fields, &["container", "lora", "mcp_servers"])?;
+    refuse(&fields, &["container", "logprobs", "mcp_servers"])?;
     refuse_choices(&fields)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let config = fields.get("output_config");
@@ -158,13 +158,7 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                     };
                 content.push_image(url, Detail::Auto);
             }
-            Some("document") if source["type"] == "text" => {
-                content.push_text(source["data"].as_str().unwrap_or_default());
-            }
-            Some("document") if source["type"] == "content" => {
-                content.append(self::content(at, &source["content"])?);
-            }
-            Some("document" | "container_upload") => content.push_note("A document", &block["title"]),
+            Some("document") => content.append(document(at, block)?),
             Some("search_result") => {
                 let mut result = self::content(at, &block["content"])?;
                 for line in [source, &block["title"]].into_iter().filter_map(Value::as_str) {
@@ -181,6 +175,20 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
         }
     }
     Ok(content)
+}
+
+fn document(at: &str, block: &Value) -> Result<Content, Failure> {
+    let source = &block["source"];
+    let mut document = match source["type"].as_str() {
+        Some("text") => source["data"].as_str().unwrap_or_default().to_owned().into(),
+        Some("content") => content(at, &source["content"])?,
+        _ => return unknown_parts::read(at, "blocks", block),
+    };
+    if let Some(context) = block["context"].as_str().filter(|context| !context.is_empty()) {
+        document.insert(&format!("{context}\n"));
+    }
+    document.insert(&attachments::titled(block["title"].as_str(), ""));
+    Ok(document)
 }
 
 fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {

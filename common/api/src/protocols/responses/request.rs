@@ -23,6 +23,9 @@ use crate::request::{field_names, images, unknown_parts};
 /// Fields that need more state than recent responses.
 const NOT_KEPT: [&str; 3] = ["background", "conversation", "prompt"];
 
+/// The one value of `include` that asks for data which an answer here could have.
+const LOGPROBS: &str = "message.output_text.logprobs";
+
 /// The first characters of every text that OpenAI has encrypted: a Fernet token.
 const ENCRYPTED_START: &str = "gAAAAA";
 
@@ -37,14 +40,20 @@ const CHECKED: [&str; 7] = [
     "structured_outputs",
 ];
 
-/// Reads a request. `include`, `prompt_cache_key` and `client_metadata` say nothing to a model.
+/// Reads a request. `prompt_cache_key` and `client_metadata` say nothing to a model.
 pub(crate) fn parse(
     body: &[u8],
     store: &CallerStore,
 ) -> Result<(CompletionRequest, ResponsesFormat), Failure> {
     let mut fields = object(body)?;
     refuse_state(&fields, &NOT_KEPT, ", or `previous_response_id`")?;
-    refuse(&fields, &["lora", "top_logprobs"])?;
+    refuse(&fields, &["logprobs", "top_logprobs"])?;
+    if fields.get("include").and_then(Value::as_array).is_some_and(|names| names.contains(&LOGPROBS.into())) {
+        return Err(unsupported(
+            "include",
+            &format!("`{LOGPROBS}` is not supported: use `/v1/chat/completions`"),
+        ));
+    }
     refuse_choices(&fields)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let (tools, client_tools) = tools(&fields)?;
@@ -209,8 +218,6 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
                 let text = part["text"].as_str().or(part["refusal"].as_str());
                 content.push_text(text.unwrap_or_default());
             }
-            Some("input_file") => content.push_note("A document", &part["filename"]),
-            Some("input_audio" | "input_video") => content.push_note("A recording", &Value::Null),
             Some("input_image") => {
                 let url = part["file_id"].is_string().then_some(images::UPLOADED);
                 let url = url.or(part["image_url"].as_str());

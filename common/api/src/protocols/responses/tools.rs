@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::request::fields::{boolean, list, missing, out_of_range, unknown_type};
 use crate::request::tools::{ToolChoice, Tools, function, hosted_only};
 
-/// Searches and images that OpenAI's servers make: clients offer them by default, and do without.
+/// Searches and images that OpenAI's servers make: clients offer them beside their own tools, and do without.
 const HOSTED: [&str; 4] = ["web_search", "image_generation", "tool_search", "local_shell"];
 /// Argument of a custom tool, for the model.
 const INPUT: &str = "input";
@@ -118,11 +118,26 @@ pub(crate) fn tools(fields: &Map<String, Value>) -> Result<(Tools, ClientTools),
             _ => return Err(out_of_range(field, "auto, none, required or a function")),
         },
     };
-    if let Some(tool) = offered.first().filter(|_| definitions.is_empty() && choice == ToolChoice::Required) {
-        return Err(hosted_only(tool["type"].as_str().unwrap_or_default()));
+    let candidates = match &choice {
+        ToolChoice::None => &[],
+        ToolChoice::Among(names, _) if names.is_empty() => {
+            fields[field]["tools"].as_array().map_or(&[][..], Vec::as_slice)
+        }
+        _ if definitions.is_empty() => offered,
+        _ => &[],
+    };
+    // A search for tools, where there are none, adds nothing to an answer.
+    let is_missed =
+        |kind: &&str| is_hosted(kind) && (*kind != "tool_search" || choice == ToolChoice::Required);
+    if let Some(kind) = candidates.iter().filter_map(|tool| tool["type"].as_str()).find(is_missed) {
+        return Err(hosted_only(kind));
     }
     let is_single = boolean(fields, "parallel_tool_calls")? == Some(false);
     Ok((Tools::new(definitions, choice, is_single, field)?, known))
+}
+
+fn is_hosted(kind: &str) -> bool {
+    HOSTED.iter().any(|known| kind.starts_with(known))
 }
 
 fn define(
@@ -140,7 +155,7 @@ fn define(
     let (is_custom, parameters) = match kind {
         "function" => (false, &tool["parameters"]),
         "custom" => (true, &custom),
-        hosted if HOSTED.iter().any(|known| hosted.starts_with(known)) => return Ok(()),
+        kind if is_hosted(kind) => return Ok(()),
         other => return Err(unknown_type(&format!("{at}.type"), "tools", Some(other))),
     };
     let name = tool["name"].as_str().filter(|name| !name.is_empty());
@@ -159,12 +174,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hosted_tool_is_refused_by_name_if_it_has_to_be_called() {
-        let with = |choice: &str| {
-            let fields = json!({ "tools": [{ "type": "web_search" }], "tool_choice": choice });
-            tools(fields.as_object().unwrap())
-        };
-        assert!(with("required").unwrap_err().to_string().contains("`web_search`"));
-        assert!(with("auto").unwrap().0.definitions.is_empty());
+    fn a_hosted_tool_is_refused_by_name_unless_the_client_has_tools_of_its_own() {
+        let (search, own) = (json!({ "type": "web_search" }), json!({ "type": "function", "name": "read" }));
+        let only = |tool: &Value| json!({ "type": "allowed_tools", "mode": "auto", "tools": [tool] });
+        for (offered, choice, is_refused) in [
+            (json!([search]), Value::Null, true),
+            (json!([search]), json!("required"), true),
+            (json!([{ "type": "tool_search" }, search]), json!("auto"), true),
+            (json!([search, own]), only(&search), true),
+            (json!([search]), json!("none"), false),
+            (json!([search, own]), Value::Null, false),
+            (json!([search, own]), only(&own), false),
+            (json!([{ "type": "tool_search" }]), Value::Null, false),
+        ] {
+            let fields = json!({ "tools": offered, "tool_choice": choice });
+            let refusal = tools(fields.as_object().unwrap()).err().map(|failure| failure.to_string());
+            assert_eq!(
+                refusal.map(|text| text.contains("`web_search`")),
+                is_refused.then_some(true),
+                "{fields}"
+            );
+        }
     }
 }

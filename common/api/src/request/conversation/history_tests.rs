@@ -96,16 +96,8 @@ fn lone_surrogates_are_replaced_and_pairs_kept() {
 }
 
 #[test]
-fn documents_become_text_placeholders() {
+fn a_search_result_is_text() {
     let user = |part: Value| json!([{ "role": "user", "content": [part] }]);
-    let source = json!({ "type": "base64", "media_type": "application/pdf", "data": "JVBE" });
-    for history in [
-        chat(&user(json!({ "type": "file", "file": { "filename": "a.pdf", "file_data": "JVBE" } }))),
-        anthropic(&user(json!({ "type": "document", "title": "a.pdf", "source": source }))),
-        responses(&user(json!({ "type": "input_file", "filename": "a.pdf", "file_data": "JVBE" }))),
-    ] {
-        assert_eq!(texts(&history), ["[A document (a.pdf), which this model cannot read]"]);
-    }
     let found = json!({ "type": "search_result", "title": "T", "source": "S", "content": [{ "type": "text", "text": "pears" }] });
     assert_eq!(texts(&anthropic(&user(found))), ["T\nS\npears"]);
 }
@@ -170,7 +162,7 @@ fn unknown_parts_give_their_text_or_a_note_in_every_protocol() {
     for (part, expected) in [
         (json!({ "type": "quote", "text": "Pears." }), "Pears."),
         (json!({ "type": "digest", "content": [{ "type": "line", "text": "A" }, "B"] }), "A\n\nB"),
-        (json!({ "type": "hologram", "data": "AAAA" }), "[An item (hologram), which this model cannot read]"),
+        (json!({ "type": "hologram", "depth": 3 }), "[An item (hologram), which this model cannot read]"),
     ] {
         for role in ["user", "assistant"] {
             let turn = json!([{ "role": role, "content": [part] }]);

@@ -52,6 +52,14 @@ fn embedding_gemma_of_ollamas_library_becomes_the_same_model() {
 }
 
 #[test]
+fn embedding_gemma_without_its_dense_layers_is_refused() {
+    let mut gguf = Gguf::open(&fixture("embedding_gemma.gguf")).unwrap();
+    gguf.tensors.retain(|name, _| !name.starts_with("dense_"));
+    let refusal = convert(&gguf).err().unwrap_or_default();
+    assert!(refusal.contains("--sentence-transformers-dense-modules"), "{refusal}");
+}
+
+#[test]
 fn metadata_that_would_change_the_vectors_is_refused_by_name() {
     for (key, value) in [
         ("pooling_type", 4),
