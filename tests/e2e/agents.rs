@@ -104,9 +104,9 @@ impl Scripted {
         self.changes_the_file(Path::new("sh"), &arguments, &[("PATH", &path)]);
     }
 
-    /// Lets an agent work, and looks at the file.
-    fn changes_the_file(&self, program: &Path, arguments: &[&str], variables: &[(&str, &str)]) {
-        let output = Command::new("timeout")
+    fn command(&self, program: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Command {
+        let mut command = Command::new("timeout");
+        command
             .arg(TASK_TIMEOUT_S)
             .arg(program)
             .args(arguments)
@@ -114,10 +114,13 @@ impl Scripted {
             // OpenCode takes its folder from this variable, which a shell would set.
             .env("PWD", self.home.path().join("project"))
             .env("HOME", self.home.path())
-            .envs(variables.iter().copied())
-            .stdin(Stdio::null())
-            .output()
-            .unwrap();
+            .envs(variables.iter().copied());
+        command
+    }
+
+    /// Lets an agent work, and looks at the file.
+    fn changes_the_file(&self, program: &Path, arguments: &[&str], variables: &[(&str, &str)]) {
+        let output = self.command(program, arguments, variables).stdin(Stdio::null()).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         let file = fs::read_to_string(self.file()).unwrap();
@@ -196,6 +199,40 @@ fn launched_agents_change_a_file_despite_their_own_settings() {
         let launch = [&["launch", tool, "--"], arguments, &["Change hello.txt"]].concat();
         let variables = [("PATH", path.as_str()), ("POMONA_STATE", state)];
         agent.changes_the_file(&programs().join("pomona"), &launch, &variables);
+    }
+}
+
+#[test]
+#[ignore = "large: `cargo xtask test clients`"]
+fn an_agents_conversation_goes_on_after_a_pdf() {
+    let tools = installed("POMONA_TEST_AGENTS").join("node_modules/.bin");
+    let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
+    let source = json!({ "type": "base64", "media_type": "application/pdf", "data": "JVBERi0xLjQK" });
+    let content = json!([{ "type": "document", "source": source }, { "type": "text", "text": "Total?" }]);
+    let pasted = json!({ "type": "user", "message": { "role": "user", "content": content } });
+    let with_pdf: [(&[&str], &[&str]); 3] = [
+        (&["--input-format=stream-json", "--output-format=stream-json", "--verbose"], &["--continue"]),
+        (&["--image=invoice.pdf", "--", "Total?"], &["resume", "--last"]),
+        (&["Total?", "--file=invoice.pdf"], &["--continue"]),
+    ];
+
+    for ((tool, arguments, shell, field), (first, resume)) in UNATTENDED.into_iter().zip(with_pdf) {
+        let agent = Scripted::start(|_| {
+            let mut turns = with_shell(shell, field);
+            turns.as_array_mut().unwrap().push(json!({ "after": "Total?", "say": "I cannot read it." }));
+            turns
+        });
+        agent.configure("project/invoice.pdf", "%PDF-1.4\n");
+        agent.configure("input", &if tool == "claude" { format!("{pasted}\n") } else { String::new() });
+        let state = agent.machine.state.path().to_str().unwrap();
+        let variables = [("PATH", path.as_str()), ("POMONA_STATE", state)];
+        let (pomona, launch) = (programs().join("pomona"), [&["launch", tool, "--"], arguments].concat());
+
+        let mut command = agent.command(&pomona, &[&launch, first].concat(), &variables);
+        let output =
+            command.stdin(fs::File::open(agent.home.path().join("input")).unwrap()).output().unwrap();
+        assert!(output.status.success(), "{tool}: {output:?}");
+        agent.changes_the_file(&pomona, &[&launch, resume, &["Change hello.txt"]].concat(), &variables);
     }
 }
 

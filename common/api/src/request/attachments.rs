@@ -12,6 +12,10 @@ use serde_json::Value;
 use crate::request::fields::{shown, unsupported};
 use crate::request::images;
 
+/// Claude Code joins a refused message with the next one. Only an error with these words makes it drop the file, and
+/// without them its conversation would be stuck.
+pub(crate) const DROP_THE_FILE: &str = "does not support PDF input";
+
 const RECORDING_WORDS: [&str; 2] = ["audio", "video"];
 const FILE_WORDS: [&str; 4] = ["file", "document", "upload", "pdf"];
 /// Fields in which parts have a file's bytes, as a `data:` URL or in base64.
@@ -42,12 +46,10 @@ enum Cause {
 }
 
 impl Unread {
-    /// Claude Code joins a refused message with the next one. Only an error with the words "does not support PDF input"
-    /// makes it drop the file, and without them its conversation would be stuck.
     pub(crate) fn refusal(&self, field: &str) -> Failure {
         let Self { subject, cause } = self;
         let text = format!(
-            "{subject} cannot be read: {cause}. Pomona reads text files, and does not support PDF input, recordings or \
+            "{subject} cannot be read: {cause}. Pomona reads text files, and {DROP_THE_FILE}, recordings or \
              other files: send the content as text, as a UTF-8 file in base64, or as images to a model with `vision`"
         );
         unsupported(field, &text)

@@ -67,6 +67,8 @@ async fn another_file_is_refused_with_its_name_its_cause_and_a_remedy() {
             ("invoice.csv", b"name\nM\xfcller", "line 2 is not UTF-8"),
         ] {
             let said = prompt(protocol, &[say("user", [file(protocol, name, bytes)])]).await.unwrap_err();
+            // With Anthropic's words for an image, Claude Code would keep the file.
+            assert!(!said.contains("process image"), "{said}");
             assert!(
                 [name, cause, "send the content as text"].iter().all(|part| said.contains(part)),
                 "{said}"
