@@ -22,8 +22,8 @@ pub const IMAGE_ASPECT_RATIO: u32 = 200;
 pub const IMAGE_TOKENS: u32 = 16_384;
 /// Schema of an answer; each machine that takes part compiles it.
 pub const SCHEMA_BYTES: usize = 2 * 1024 * 1024;
-/// Texts of a `guided_choice`. The time to compile grows with their square: 0.1 s for these, 7 s for ten times as many.
-pub const GUIDED_CHOICES: usize = 10_000;
+/// Texts of a `guided_choice`. llguidance's parser takes no more, but may compile for seconds before it says so.
+pub const GUIDED_CHOICES: usize = 1999;
 /// Bytes of an oversized body that are read and dropped, so that the client sees the refusal.
 pub const DRAIN_BYTES: usize = 2 * BODY_WITH_IMAGES_BYTES;
 /// Body of an admin request.

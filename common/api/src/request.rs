@@ -12,6 +12,7 @@ pub(crate) mod conversation;
 pub(crate) mod field_names;
 pub mod fields;
 pub(crate) mod images;
+mod just_sent;
 pub(crate) mod lanes;
 pub(crate) mod line_limits;
 pub(crate) mod output;

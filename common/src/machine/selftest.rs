@@ -235,7 +235,7 @@ impl KernelCheck {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockUsers {
     All,
-    /// Those with weights in the format that the check names.
+    /// Models with weights in the format that the check names.
     Format,
     Experts,
     Recurrent,

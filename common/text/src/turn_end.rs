@@ -12,6 +12,12 @@ impl ModelText {
         &self.turn_ends
     }
 
+    /// The special token with which a text begins, as `<|im_start|>user` does.
+    pub fn leading_special_token<'a>(&self, text: &'a str) -> Option<(u32, &'a str)> {
+        let mut starts = text.char_indices().rev().map(|(at, last)| &text[..at + last.len_utf8()]);
+        starts.find_map(|start| Some((self.special_token(start)?, start)))
+    }
+
     /// Whether a token belongs to reasoning or calls, so that an answer goes on after it.
     pub fn is_inner_mark(&self, token: &str) -> bool {
         self.template.as_ref().is_ok_and(|template| template.is_inner_mark(token))

@@ -65,7 +65,7 @@ impl Modelfile {
     /// A file cannot be read or written.
     pub fn write_into(&self, folder: &Path) -> Result<(), StoreError> {
         if !self.sampling.is_empty() {
-            // One value in the file would hide all of its family's.
+            // A single value in the file would hide all of its family's.
             let all = self.sampling.clone().or(generation_config::sampling_defaults(folder)?);
             let mut config = generation_config::read(folder)?;
             all.fields().for_each(|field| config[field] = all.get(field).into());

@@ -15,11 +15,13 @@ pub(super) struct Records<'a> {
     delimiter: char,
     /// Line of a recent cell with text after its closing quote: that quote may have been part of a longer cell.
     stray_quote: Option<u64>,
+    /// Whether quotes are ordinary text, and `\|` stands for the delimiter.
+    pub(super) is_markdown: bool,
 }
 
 impl<'a> Records<'a> {
     pub(super) fn new(lines: Lines<'a>, delimiter: u8) -> Self {
-        Self { lines, delimiter: char::from(delimiter), stray_quote: None }
+        Self { lines, delimiter: char::from(delimiter), stray_quote: None, is_markdown: false }
     }
 
     /// Skips empty lines, and rows of several columns without any text.
@@ -30,7 +32,7 @@ impl<'a> Records<'a> {
                 continue;
             }
             let line = self.lines.number;
-            let cells = self.split(text, line)?;
+            let cells = if self.is_markdown { markdown_cells(&text) } else { self.split(text, line)? };
             let is_one_column = self.delimiter == char::from(NO_DELIMITER);
             if is_one_column || cells.iter().any(|cell| !cell.trim().is_empty()) {
                 return Ok(Some(Row::new(line, cells)));
@@ -107,6 +109,11 @@ impl<'a> Records<'a> {
         }
         Ok(())
     }
+}
+
+fn markdown_cells(line: &str) -> Vec<String> {
+    // No line of text has a NUL.
+    line.replace("\\|", "\0").split('|').map(|cell| cell.replace('\0', "|")).collect()
 }
 
 const QUOTE_ADVICE: &str = "write \"\" for a quote inside a quoted cell";

@@ -1,7 +1,6 @@
 //! The user's file as numbered lines, whatever its line ends.
 
-use std::fs::File;
-use std::io::Read;
+use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
@@ -24,14 +23,11 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn open(path: &Path, encoding: &'static Encoding) -> anyhow::Result<Self> {
-        let too_large = || format!("a job has at most {} MiB: split the file", JOB_INPUT_BYTES >> 20);
-        let file = File::open(path)?;
-        ensure!(file.metadata()?.len() <= MAX_FILE_BYTES, too_large());
-        // A pipe has no length.
-        let mut bytes = Vec::new();
-        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        ensure!(bytes.len() as u64 <= MAX_FILE_BYTES, too_large());
-        Self::of(&bytes, encoding)
+        let metadata = fs::metadata(path)?;
+        ensure!(metadata.is_file(), "this is a pipe or a folder: save the rows to a file");
+        let most = JOB_INPUT_BYTES >> 20;
+        ensure!(metadata.len() <= MAX_FILE_BYTES, "a job has at most {most} MiB: split the file");
+        Self::of(&fs::read(path)?, encoding)
     }
 
     pub(super) fn of(bytes: &[u8], encoding: &'static Encoding) -> anyhow::Result<Self> {

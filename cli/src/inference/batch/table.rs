@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail};
 
 use super::layout::Row;
 use super::records::{NO_DELIMITER, Records};
@@ -60,29 +60,31 @@ impl Header {
     ) -> anyhow::Result<Option<u64>> {
         let width = self.row.cells.len();
         let mut records = Records::new(lines, if width == 1 { NO_DELIMITER } else { self.delimiter });
-        let (mut is_markdown, mut first_short_line) = (false, None);
+        let (mut first_short_line, mut header_line) = (None, self.row.line);
         while let Some(mut row) = records.next_filled()? {
             // With one column, a value may well equal its name.
             if row.line <= self.row.line || (width > 1 && row.cells == self.row.cells) {
+                header_line = row.line;
                 continue;
             }
-            if row.line == self.row.line + 1
+            if row.line == header_line + 1
                 && self.delimiter == b'|'
                 && row.cells.iter().all(|cell| is_rule(cell))
             {
-                is_markdown = true;
+                records.is_markdown = true;
                 continue;
             }
 
             // Markdown ends a row with its delimiter, so a further cell would push text out of the last column.
-            let is_padding = |cell: &String| cell.trim().is_empty() && !is_markdown;
-            ensure!(
-                row.cells.iter().skip(width).all(is_padding),
-                "line {}: {} cells, but the header has {width}: put text that contains {:?} in double quotes",
-                row.line,
-                row.cells.len(),
-                char::from(self.delimiter)
-            );
+            let is_padding = |cell: &String| cell.trim().is_empty() && !records.is_markdown;
+            if !row.cells.iter().skip(width).all(is_padding) {
+                let remedy = if records.is_markdown {
+                    "write `\\|` for a `|` in a cell".to_owned()
+                } else {
+                    format!("put text that contains {:?} in double quotes", char::from(self.delimiter))
+                };
+                bail!("line {}: {} cells, but the header has {width}: {remedy}", row.line, row.cells.len());
+            }
             first_short_line = first_short_line.or((row.cells.len() < width).then_some(row.line));
             row.cells.resize(width, String::new());
             visit(row)?;

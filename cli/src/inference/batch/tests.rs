@@ -120,6 +120,8 @@ fn a_huge_file_is_refused_by_its_length() {
 fn markdowns_rule_is_no_row_but_a_row_of_dashes_is() {
     for (file, rows) in [
         ("| n | t |\n|---|:-:|\n| 1 | a |\n| 2 | b |\n", 2),
+        ("| n | t |\n|-|-|\n| S | \"Small |\n| M | a \\| b |\n| L | 34\" |\n", 3),
+        ("| n | t |\n|-|-|\n| 1 | a |\n\n| n | t |\n|-|-|\n| 2 | b |\n", 2),
         (" n | t\n---+---\n 1 | a\n", 1),
         ("n,t\n-,-\n1,a\n", 2),
         ("n|t\n1|a\n-|-\n", 2),
@@ -127,9 +129,8 @@ fn markdowns_rule_is_no_row_but_a_row_of_dashes_is() {
         assert_eq!(answered(file.as_bytes(), &prompt("{t}", None)).1.rows, rows, "{file}");
         assert_eq!(notes(file, "{t}"), "", "{file}");
     }
-    let error =
-        convert(b"| n | t |\n|-|-|\n| 1 | a \\| b |\n", &prompt("{t}", None)).unwrap_err().to_string();
-    assert!(error.contains("line 3: 5 cells"), "{error}");
+    let error = convert(b"| n | t |\n|-|-|\n| 1 | a | b |\n", &prompt("{t}", None)).unwrap_err().to_string();
+    assert!(error.contains("line 3: 5 cells") && error.contains("`\\|`"), "{error}");
 }
 
 #[test]

@@ -37,7 +37,9 @@ impl Ending {
             _ if !self.is_cut => return None,
             _ if self.has_looped => ", since it repeated itself: ask again, or in other words",
             Some(limit) if tokens >= limit => " by --max-tokens: raise that, or leave it out",
-            _ => " by the model's context, or by a limit of the API key or server: shorten the conversation",
+            _ => {
+                " by the model's context, or by a limit of the model, API key or server: shorten the conversation, or set --max-tokens"
+            }
         };
         Some(format!("after {}{cause}", counted(tokens, "token")))
     }

@@ -370,10 +370,8 @@ impl From<&Refusal> for ErrorReply {
 /// Whether the endpoint, a template or an adopted server refuses an image of the conversation. Their messages are read
 /// here, because templates and servers have no code for this, and peers could not decode a new [`InvalidCode`].
 fn refuses_an_image(failure: &Failure) -> bool {
-    let message = failure.to_string();
     matches!(failure, Failure::Invalid { parameter, .. } if matches!(parameter.as_deref(), None | Some("messages")))
-        && message.contains("image")
-        && !message.contains(crate::request::attachments::DROP_THE_FILE)
+        && failure.to_string().contains("image")
 }
 
 /// OpenAI's wording, which LiteLLM and other clients match on.

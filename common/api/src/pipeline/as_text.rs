@@ -258,7 +258,7 @@ fn means_the_same(request: &CompletionRequest, is_fill: bool) -> Result<(), &'st
             "`logprobs` depend on the server's tokenizer",
         ),
         (
-            matches!(&request.output, Some(Output { format: None, .. })) && needs(Feature::Output),
+            matches!(&request.output, Some(Output { format: None, .. })),
             "this form of structured output is not in the standard OpenAI API",
         ),
         (request.ignore_eos && needs(Feature::IgnoreEos), "`ignore_eos` is not a standard OpenAI parameter"),

@@ -7,7 +7,8 @@ use crate::request::completion::{CompletionRequest, Feature, Prompt};
 
 /// Fills in what the request has left out.
 pub(super) fn apply(defaults: &ChatDefaults, request: &mut CompletionRequest) {
-    if request.stops.is_empty() && !request.ignore_eos && !defaults.stop.is_empty() {
+    // A stop string would cut an answer in a format.
+    if request.stops.is_empty() && !request.ignore_eos && request.output.is_none() {
         request.stops.clone_from(&defaults.stop);
         request.optional.push(Feature::Stops);
     }

@@ -17,7 +17,7 @@ use crate::pipeline::model_task::{require_task, task_mismatch};
 use crate::pipeline::next_turn;
 use crate::pipeline::prompt_size::{PromptSize, TOKEN_BYTES, estimate};
 use crate::pipeline::{model_defaults, reasoning, shown_schema};
-use crate::request::completion::{CompletionRequest, Feature, FinalMessage, Prompt};
+use crate::request::completion::{CompletionRequest, FinalMessage, Prompt};
 use crate::request::images;
 use crate::request::lanes::LANES;
 use crate::request::output;
@@ -116,7 +116,6 @@ pub(crate) async fn resolve<B: Backend>(
     let (reader, model) = (text.clone(), model.clone());
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
-        drop_unenforceable_output(&mut request);
         let target = Target {
             text: &reader,
             model: &model,
@@ -413,12 +412,4 @@ fn check_grammar(request: &CompletionRequest, grammar: Option<&str>) -> Result<(
         })?;
     }
     Ok(())
-}
-
-/// Lets a request go on without an [optional](CompletionRequest::optional) format that would get it refused.
-fn drop_unenforceable_output(request: &mut CompletionRequest) {
-    let output = request.output.as_ref().filter(|_| request.optional.contains(&Feature::Output));
-    if output.is_some_and(|output| check_grammar(request, Some(&output.grammar)).is_err()) {
-        request.output = None;
-    }
 }

@@ -232,9 +232,13 @@ impl Start<'_> {
         }
 
         // Answers are decoded without special tokens, so the engine has to look for those.
-        let stops = request.stops.iter().map(|stop| stop.trim());
-        let stops = stops.filter(|stop| !(request.is_chat() && text.is_inner_mark(stop)));
-        tokens.extend(stops.filter_map(|stop| text.special_token(stop)));
+        for stop in request.stops.iter().map(|stop| stop.trim()) {
+            let found = text.leading_special_token(stop).filter(|(_, token)| {
+                let is_found_as_text = request.keeps_special_tokens && *token != stop;
+                !(is_found_as_text || (request.is_chat() && text.is_inner_mark(token)))
+            });
+            tokens.extend(found.map(|(id, _)| id));
+        }
 
         let mut seen = BTreeSet::new();
         tokens.retain(|token| seen.insert(*token));

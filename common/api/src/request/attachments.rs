@@ -1,25 +1,18 @@
 //! Files and recordings in a message, in the forms of all protocols. A text file is read. Any other file is refused if a
 //! user has just sent it, and otherwise becomes a note.
 
-use std::ops::Range;
-
 use percent_encoding::percent_decode_str;
 use pomona_common::Failure;
 use pomona_common::plain_text::{self, NotText, UTF_8};
-use pomona_text::Message;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use crate::request::fields::{shown, unsupported};
+use crate::request::fields::{asks, shown, unsupported};
 use crate::request::images;
 
-/// Claude Code joins a refused message with the next one. Only an error with these words makes it drop the file, and
-/// without them its conversation would be stuck.
-pub(crate) const DROP_THE_FILE: &str = "does not support PDF input";
-
 const RECORDING_WORDS: [&str; 2] = ["audio", "video"];
-const FILE_WORDS: [&str; 4] = ["file", "document", "upload", "pdf"];
+const FILE_WORDS: [&str; 5] = ["file", "document", "upload", "pdf", "resource"];
 /// Fields in which parts have a file's bytes, as a `data:` URL or in base64.
-const DATA_FIELDS: [&str; 5] = ["file_data", "data", "base64", "file_url", "url"];
+const DATA_FIELDS: [&str; 6] = ["file_data", "data", "base64", "blob", "file_url", "url"];
 
 /// A file that no model here reads.
 #[derive(Debug, Clone, PartialEq)]
@@ -39,20 +32,27 @@ enum Cause {
     Bytes(#[from] NotText),
     #[error("URLs and uploaded files are never fetched")]
     Reference,
+    #[error("it is empty")]
+    Empty,
     #[error("its data is not base64")]
     Encoding,
     #[error("its type `{0}` is unknown on this route")]
     Type(String),
+    #[error("this route takes files only as parts of the `content`")]
+    Field,
 }
 
 impl Unread {
-    pub(crate) fn refusal(&self, field: &str) -> Failure {
+    /// Claude Code joins a refused message with the next one. Only an error with the words "does not support PDF input"
+    /// makes it drop the file, and without them its conversation would be stuck.
+    pub(crate) fn refusal(&self) -> Failure {
         let Self { subject, cause } = self;
         let text = format!(
-            "{subject} cannot be read: {cause}. Pomona reads text files, and {DROP_THE_FILE}, recordings or \
+            "{subject} cannot be read: {cause}. Pomona reads text files, and does not support PDF input, recordings or \
              other files: send the content as text, as a UTF-8 file in base64, or as images to a model with `vision`"
         );
-        unsupported(field, &text)
+        // Under `messages` it would get Anthropic's words for a bad image.
+        unsupported("content", &text)
     }
 }
 
@@ -62,14 +62,20 @@ pub(crate) fn read(part: &Value) -> Option<(String, Option<Unread>)> {
     let is_named = |words: &[&str]| words.iter().any(|word| kind.contains(word));
     // The file is described in the part itself, under its type, or in its `source`.
     let places = [part, &part[kind], &part["source"]];
-    let field =
-        |names: &[&str]| names.iter().find_map(|name| places.iter().find_map(|place| place[*name].as_str()));
+    let field = |names: &[&str]| {
+        let texts = names.iter().flat_map(|name| places.map(|place| place[*name].as_str()));
+        texts.flatten().find(|text| !text.is_empty())
+    };
     let (name, data) = (field(&["filename", "title"]), field(&DATA_FIELDS));
 
     let (what, label, text) = if is_named(&RECORDING_WORDS) {
         ("A recording", None, Err(Cause::Recording))
     } else if is_named(&FILE_WORDS) {
-        ("A document", name, data.map_or(Err(Cause::Reference), text_of))
+        (
+            "A document",
+            name,
+            data.map_or_else(|| field(&["text"]).map(str::to_owned).ok_or(Cause::Reference), text_of),
+        )
     } else if data.is_some() || is_named(&["image"]) {
         ("An item", Some(kind), Err(Cause::Type(shown(kind))))
     } else {
@@ -83,6 +89,14 @@ pub(crate) fn read(part: &Value) -> Option<(String, Option<Unread>)> {
             (note(what, label), Some(Unread { subject, cause }))
         }
     })
+}
+
+/// A note and the unread files, where a chat's message lists them beside its content, as Ollama's and the Assistants
+/// API's do.
+pub(crate) fn beside_content(message: &Map<String, Value>) -> Option<(String, Option<Unread>)> {
+    let name = ["images", "attachments"].into_iter().find(|name| asks(message, name))?;
+    let unread = Unread { subject: format!("a message's `{name}`"), cause: Cause::Field };
+    Some((note("An item", Some(name)), Some(unread)))
 }
 
 /// Stands in for what no model here reads. `what` has its article.
@@ -108,25 +122,11 @@ fn text_of(data: &str) -> Result<String, Cause> {
         None if data.contains("://") => return Err(Cause::Reference),
         None => images::from_base64(data).ok_or(Cause::Encoding)?,
     };
+    let text = plain_text::decode(&bytes, UTF_8);
     // A PDF may consist of ASCII alone.
-    if bytes.trim_ascii_start().starts_with(b"%PDF-") {
-        return Err(Cause::Pdf);
-    }
-    Ok(plain_text::decode(&bytes, UTF_8)?.into_owned())
-}
-
-/// Indexes of the messages whose files a user has just sent: the last question, and the messages right before it that
-/// hold nothing but files. A client repeats older files in every turn, so their refusal would end its conversation.
-pub(crate) fn just_sent(messages: &[Message], has_only_files: impl Fn(usize) -> bool) -> Range<usize> {
-    // Claude Code puts a system message after the user's.
-    let question = images::before_answer(messages).iter().rposition(|message| message.role != "system");
-    let Some(last) = question.filter(|last| messages[*last].role == "user") else {
-        return 0..0;
-    };
-    let before = (0..last).rev().find(|at| messages[*at].role != "user" || !has_only_files(*at));
-    match before {
-        // Results in chats have text only, so agents send a tool's files in a user message after it.
-        Some(at) if messages[at].role == "tool" => 0..0,
-        _ => before.map_or(0, |at| at + 1)..last + 1,
+    match text.as_deref().map_or(&bytes[..], str::as_bytes).trim_ascii_start() {
+        [] => Err(Cause::Empty),
+        start if start.starts_with(b"%PDF-") => Err(Cause::Pdf),
+        _ => Ok(text?.into_owned()),
     }
 }

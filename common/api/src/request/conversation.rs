@@ -1,6 +1,6 @@
 //! Puts conversations together from what the protocols send.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::hex;
@@ -10,9 +10,9 @@ use pomona_text::{Call, Image, Message, ToolCall};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::request::attachments::{self, Unread};
-use crate::request::attribution;
+use crate::request::attachments::Unread;
 use crate::request::fields::{self, out_of_range, too_many};
+use crate::request::{attribution, just_sent};
 
 const ID_CHARS: usize = 9;
 /// Stands between two texts of one message, in every protocol.
@@ -27,11 +27,20 @@ pub(crate) struct Content {
     pub(crate) tool_references: Vec<String>,
     /// The first of the files that notes stand for.
     pub(crate) unread: Option<Unread>,
-    /// Whether a part with text was added, apart from such notes.
-    pub(crate) has_own_text: bool,
+    /// Whether the text is only that of files and their notes.
+    pub(crate) is_of_files: bool,
 }
 
 impl Content {
+    /// The text of a file, or its note.
+    pub(crate) fn of_file((text, unread): (String, Option<Unread>)) -> Self {
+        Self { text, unread, is_of_files: true, ..Self::default() }
+    }
+
+    fn has_words(&self) -> bool {
+        !self.is_of_files && !self.text.trim().is_empty()
+    }
+
     /// Puts text before the rest.
     pub(crate) fn insert(&mut self, text: &str) {
         self.text.insert_str(0, text);
@@ -57,13 +66,13 @@ impl Content {
 
     /// Adds a part. A blank line keeps two texts apart, unless an image lies between them.
     pub(crate) fn append(&mut self, mut more: Self) {
+        self.is_of_files = !self.has_words() && !more.has_words();
         let ends_with_text = self.images.last().map_or(0, |image| image.at) < self.text.len();
         let begins_with_text = more.images.first().map_or(more.text.len(), |image| image.at) > 0;
         if ends_with_text && begins_with_text {
             self.text.push_str(PART_SEPARATOR);
         }
 
-        self.has_own_text |= more.has_own_text || (more.unread.is_none() && !more.text.trim().is_empty());
         self.unread = self.unread.take().or(more.unread);
         let offset = self.text.len();
         more.images.iter_mut().for_each(|image| image.at += offset);
@@ -100,8 +109,10 @@ pub(crate) struct Builder {
     messages: Vec<Message>,
     /// Names of the called tools, by the ids of the client's calls.
     calls: BTreeMap<String, String>,
-    /// By the index of its message: a file that is not read, and whether the message has text beside such files.
-    unread: BTreeMap<usize, (Unread, bool)>,
+    /// Files that are not read, by the indexes of their messages.
+    unread: BTreeMap<usize, Unread>,
+    /// Indexes of the messages with other text than that of files.
+    with_words: BTreeSet<usize>,
 }
 
 impl Builder {
@@ -114,9 +125,9 @@ impl Builder {
             }
             content.cut(content.text.len() - kept);
         }
-        if let Some(file) = content.unread.take() {
-            self.unread.insert(self.messages.len(), (file, content.has_own_text));
-        }
+        let index = self.messages.len();
+        self.unread.extend(content.unread.take().map(|file| (index, file)));
+        self.with_words.extend(content.has_words().then_some(index));
         self.messages.push(content.into_message(role));
     }
 
@@ -185,11 +196,9 @@ impl Builder {
         if self.messages.len() > limits::MESSAGES {
             return Err(too_many(field, self.messages.len(), limits::MESSAGES));
         }
-        let has_only_files = |at: usize| self.unread.get(&at).is_some_and(|(_, has_text)| !has_text);
-        if let Some((_, (file, _))) =
-            self.unread.range(attachments::just_sent(&self.messages, has_only_files)).next()
-        {
-            return Err(file.refusal(field));
+        let sent = just_sent::messages(&self.messages, |at| self.with_words.contains(&at));
+        if let Some((_, file)) = self.unread.range(sent).next() {
+            return Err(file.refusal());
         }
         for turn in self.messages.chunk_by_mut(|_, next| next.role != "assistant") {
             if let [first, rest @ ..] = turn {

@@ -76,7 +76,7 @@ const NAMES: &[(Feature, &[&str])] = &[
 /// Sets the features that a request's own protocol has left open.
 ///
 /// # Errors
-/// A field cannot be obeyed, or a `checked` name has an invalid value. Other names were once ignored, so their invalid values still are.
+/// A field cannot be obeyed, or a format or a `checked` name has an invalid value. Other invalid values are ignored.
 pub(crate) fn apply(
     fields: &Map<String, Value>,
     protocol: Protocol,
@@ -84,7 +84,9 @@ pub(crate) fn apply(
     request: &mut CompletionRequest,
 ) -> Result<(), Failure> {
     refused::check(fields)?;
-    if value_of(fields, PROMPT_LOGPROBS).is_some() && request.prompt_logprobs.is_none() {
+    if value_of(fields, PROMPT_LOGPROBS).is_some_and(|value| *value != false)
+        && request.prompt_logprobs.is_none()
+    {
         let text =
             format!("`{PROMPT_LOGPROBS}` is supported only on `/v1/completions` and `/v1/chat/completions`");
         return Err(unsupported(PROMPT_LOGPROBS, &text));
@@ -97,7 +99,11 @@ pub(crate) fn apply(
                 break;
             }
 
-            let is_checked = checked.contains(&name) && (name.contains('.') || asks(fields, name));
+            // A format constrains the answer under any name. Other programs use `output_format` for a word.
+            let is_format = *feature == Output
+                && (name.starts_with("guided_") || value.as_object().is_some_and(|value| !value.is_empty()));
+            let is_checked =
+                (is_format || checked.contains(&name)) && (name.contains('.') || asks(fields, name));
             let outcome = set(*feature, name, value, request);
             if is_checked {
                 outcome?;

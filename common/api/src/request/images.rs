@@ -79,25 +79,10 @@ pub(crate) fn all(messages: &[Message]) -> impl Iterator<Item = &Image> {
     messages.iter().flat_map(|message| &message.images)
 }
 
-/// Indexes of the images that a user has just sent. Only these get a request refused: a client repeats the others in
-/// every turn, so its conversation would be stuck.
+/// Indexes of the images that a user has just sent.
 pub(crate) fn just_sent(messages: &[Message]) -> Range<usize> {
-    let count = match before_answer(messages) {
-        // Results in chats have text only, so agents send a tool's images in a user message after it.
-        [.., before, _] if before.role == "tool" => 0,
-        [.., last] if last.role == "user" => last.images.len(),
-        _ => 0,
-    };
-    let end = all(messages).count();
-    end - count..end
-}
-
-/// The messages without an assistant's final text, which the answer continues.
-pub(crate) fn before_answer(messages: &[Message]) -> &[Message] {
-    match messages {
-        [before @ .., last] if last.role == "assistant" && last.tool_calls.is_empty() => before,
-        all => all,
-    }
+    let sent = super::just_sent::messages(messages, |at| !messages[at].content.trim().is_empty());
+    all(&messages[..sent.start]).count()..all(&messages[..sent.end]).count()
 }
 
 /// Refuses an image that a user has just sent to a text-only model.
@@ -221,6 +206,8 @@ mod tests {
             (vec![user(&["a"]), user(&[UPLOADED, "b"])], true),
             (vec![user(&["a"]), user(&[UPLOADED])], true),
             (vec![user(&["a"]), Message::new("assistant", "It shows")], true),
+            (vec![user(&["a"]), Message::new("system", "Be brief.")], true),
+            (vec![Message { content: String::new(), ..user(&["a"]) }, user(&[])], true),
             (vec![user(&["a"]), user(&[])], false),
             (vec![with_images("tool", &["a"])], false),
             (vec![with_images("tool", &[]), user(&["a"])], false),

@@ -5,7 +5,7 @@ use pomona_common::{Failure, limits};
 use pomona_grammar::{Schema, check_validation, choice, needs_validation, regex};
 use serde_json::{Map, Value, json};
 
-use crate::request::fields::{asks, missing, out_of_range, shown, too_many, unsupported, wrong_type};
+use crate::request::fields::{asks, missing, out_of_range, shown, unsupported, wrong_type};
 
 /// Required format of the answers.
 #[derive(Debug, Clone, PartialEq)]
@@ -111,7 +111,11 @@ fn of_kind(name: &str, kind: &str, value: &Value) -> Result<Output, Failure> {
             Ok(Output::of_grammar(name, regex(pattern)))
         }
         ("choice", Value::Array(texts)) if texts.len() > limits::GUIDED_CHOICES => {
-            Err(too_many(name, texts.len(), limits::GUIDED_CHOICES))
+            let most = limits::GUIDED_CHOICES;
+            Err(out_of_range(
+                name,
+                &format!("a list of at most {most} texts: join more with `|` in `guided_regex`"),
+            ))
         }
         ("choice", Value::Array(texts)) if !texts.is_empty() => {
             let texts = texts.iter().map(|text| text.as_str().map(str::to_owned));

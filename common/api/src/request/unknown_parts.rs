@@ -22,12 +22,15 @@ pub(crate) fn read(at: &str, what: &str, part: &Value) -> Result<Content, Failur
 
     let mut texts = Vec::new();
     collect_texts(part, &mut texts);
-    if texts.is_empty() {
+    // Beside a text, a URL only says where that is from.
+    let has_file =
+        texts.is_empty() || [part, &part["file"]].iter().any(|place| place["file_data"].is_string());
+    let mut content = Content::from(joined(texts.iter()));
+    if has_file {
         let note = || (attachments::note("An item", part["type"].as_str()), None);
-        let (text, unread) = attachments::read(part).unwrap_or_else(note);
-        return Ok(Content { unread, ..text.into() });
+        content.append(Content::of_file(attachments::read(part).unwrap_or_else(note)));
     }
-    Ok(joined(texts.iter()).into())
+    Ok(content)
 }
 
 fn collect_texts<'a>(value: &'a Value, texts: &mut Vec<&'a str>) {

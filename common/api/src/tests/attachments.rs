@@ -63,6 +63,8 @@ async fn another_file_is_refused_with_its_name_its_cause_and_a_remedy() {
         for (name, bytes, cause) in [
             ("invoice.pdf", PDF, "it is a PDF"),
             ("invoice.txt", PDF, "it is a PDF"),
+            ("invoice.pdf", b"\xef\xbb\xbf%PDF-1.4", "it is a PDF"),
+            ("invoice.txt", b"\n", "it is empty"),
             ("invoice.xlsx", b"PK\x03\x04\x14\0\0\0", "line 1 is not UTF-8"),
             ("invoice.csv", b"name\nM\xfcller", "line 2 is not UTF-8"),
         ] {
@@ -80,6 +82,9 @@ async fn another_file_is_refused_with_its_name_its_cause_and_a_remedy() {
         (Chat, json!({ "type": "input_audio", "input_audio": { "data": "AAAA", "format": "wav" } }), "sound"),
         (Chat, json!({ "type": "video_url", "video_url": { "url": "data:video/mp4;base64,AAAA" } }), "video"),
         (Chat, json!({ "type": "file", "file": { "file_id": "file-1" } }), "never fetched"),
+        (Chat, json!({ "type": "file", "file": { "file_id": "f", "file_data": "" } }), "never fetched"),
+        (Chat, json!({ "type": "file", "text": "Total?", "file": { "file_data": "JVBERi0x" } }), "a PDF"),
+        (Chat, json!({ "type": "resource", "resource": { "blob": "JVBERi0x" } }), "a PDF"),
         (Chat, json!({ "type": "hologram", "data": "AAAA" }), "`hologram`"),
         (
             Responses,
@@ -96,6 +101,10 @@ async fn another_file_is_refused_with_its_name_its_cause_and_a_remedy() {
         let said = prompt(protocol, &[say("user", [part])]).await.unwrap_err();
         assert!(said.contains(cause), "{said}");
     }
+
+    let beside = |images: Value| [json!({ "role": "user", "content": "Hi", "images": images })];
+    assert!(prompt(Chat, &beside(json!(["AAAA"]))).await.unwrap_err().contains("`images`"));
+    assert_eq!(prompt(Chat, &beside(json!([]))).await.unwrap(), "(user)Hi(assistant)");
 }
 
 #[tokio::test]
@@ -107,6 +116,12 @@ async fn a_file_counts_as_just_sent_until_a_turn_follows_its_question() {
         let (alone, with_question) = (say("user", [pdf.clone()]), say("user", [pdf, text]));
         for (messages, is_refused) in [
             ([alone.clone(), say("user", "Total?")].to_vec(), true),
+            (vec![alone.clone(), say("user", [file(protocol, "a.txt", b"A")]), say("user", "Total?")], true),
+            (
+                vec![say("user", "Hi"), say("assistant", "Yes?"), alone.clone(), say("system", "Be brief.")],
+                true,
+            ),
+            (vec![with_question.clone(), say("user", " ")], true),
             ([with_question.clone(), say("system", "Be brief.")].to_vec(), true),
             ([with_question.clone(), say("assistant", "It is")].to_vec(), true),
             ([alone, say("assistant", "Yes?"), say("user", "Hi")].to_vec(), false),

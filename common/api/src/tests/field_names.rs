@@ -81,11 +81,10 @@ fn a_protocols_own_name_wins_and_other_fields_stay() {
 
 #[tokio::test]
 async fn a_field_that_was_ignored_gets_no_request_refused() {
-    let unenforceable = json!({ "type": "json_schema", "schema": { "$ref": "https://example.invalid/a" } });
     for fields in [
         json!({ "repeat_penalty": "high", "thinking_token_budget": 1.5, "continue_final_message": "yes" }),
         json!({ "repeat_penalty": -3, "output_format": "json", "n_cmpl": 1000 }),
-        json!({ "output_format": unenforceable }),
+        json!({ "output_format": {}, "prompt_logprobs": false }),
         json!({ "thinking_budget": false, "reasoning": "auto" }),
     ] {
         for protocol in PROTOCOLS {

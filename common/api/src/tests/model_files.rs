@@ -27,6 +27,8 @@ async fn a_chat_ends_with_its_turn_and_at_special_stop_strings() {
         (Responses, json!({}), &[END]),
         (OllamaChat, json!({}), &[END]),
         (Chat, json!({ "stop": ["<|im_start|>", "<|im_end|>\n"] }), &[END, START]),
+        (Chat, json!({ "stop": "<|im_start|>user" }), &[END, START]),
+        (Chat, json!({ "stop": "<|im_start|>user", "skip_special_tokens": false }), &[END]),
         (Chat, json!({ "stop": ["</think>"] }), &[END]),
         (Chat, json!({ "ignore_eos": true }), &[]),
         (Chat, json!({ "ignore_eos": true, "stop": "<|im_start|>" }), &[START]),

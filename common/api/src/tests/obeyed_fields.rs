@@ -26,6 +26,9 @@ async fn a_constraint_that_is_not_offered_is_refused_unless_it_is_empty() {
         ("allowed_token_ids", json!([5]), json!([])),
         ("cache_salt", json!("team"), json!("")),
         ("modalities", json!(["text", "audio"]), json!(["text"])),
+        ("min_tokens", json!(5), json!(0)),
+        ("best_of", json!(2), json!(1)),
+        ("web_search_options", json!({}), json!(false)),
         ("stop_regex", json!("[.]"), json!("")),
         ("include_stop_str_in_output", json!(true), json!(false)),
         ("structural_tag", json!({ "type": "tag" }), json!({})),
@@ -107,6 +110,19 @@ async fn best_of_is_refused_only_if_it_drops_a_candidate() {
 async fn a_huge_list_of_choices_is_refused() {
     let choices =
         |count: usize| json!({ "guided_choice": (0..count).map(|at| at.to_string()).collect::<Value>() });
-    assert_eq!(ask(Chat, choices(limits::GUIDED_CHOICES + 1)).await["error"]["param"], "guided_choice");
-    assert_eq!(ask(Chat, choices(100)).await["error"], Value::Null);
+    for protocol in PROTOCOLS {
+        let refusal = ask(protocol, choices(limits::GUIDED_CHOICES + 1)).await;
+        assert!(refusal["error"].to_string().contains("`guided_regex`"), "{protocol:?}: {refusal}");
+        assert_eq!(ask(protocol, choices(limits::GUIDED_CHOICES)).await["error"], Value::Null);
+    }
+}
+
+#[tokio::test]
+async fn a_format_that_cannot_be_enforced_is_refused_under_any_name() {
+    let unenforceable = json!({ "type": "json_schema", "schema": { "$ref": "https://example.invalid/a" } });
+    for fields in [json!({ "output_format": unenforceable }), json!({ "guided_regex": "(" })] {
+        for protocol in PROTOCOLS {
+            assert!(!ask(protocol, fields.clone()).await["error"].is_null(), "{protocol:?}: {fields}");
+        }
+    }
 }

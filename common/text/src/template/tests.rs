@@ -70,7 +70,7 @@ fn tools_and_calls_reach_every_template() -> Result<(), TemplateError> {
     assert_eq!(turns.next(), Some("user: hi"));
     assert!(turns.next().is_some_and(|turn| turn.contains("<tool_call>\n{")));
     assert!(turns.next().is_some_and(|turn| turn.contains("text of a") && turn.ends_with("\n\nand?")));
-    let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}|{{ m.content }}{% for c in m.tool_calls %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}{% endfor %}|{{ tools[0].function.name }}";
+    let strict = "{% for m in messages %}{% if m.tool_calls | length > 1 %}{{ raise_exception('one call') }}{% endif %}|{{ m.content }}{% for c in m.tool_calls %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}{% endfor %}|{{ tools[0].function.name if tools }}";
     let twice = Message {
         tool_calls: [&messages[1].tool_calls[..], &messages[1].tool_calls[..]].concat(),
         ..Message::new("assistant", "")

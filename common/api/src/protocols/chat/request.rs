@@ -17,11 +17,10 @@ use crate::request::fields::{
 use crate::request::output::output;
 use crate::request::tools::{ToolChoice, Tools};
 use crate::request::unknown_parts;
-use crate::request::{field_names, images};
+use crate::request::{attachments, field_names, images};
 
-/// OpenAI's fields that would change the answer and are not offered, beside those that every protocol refuses.
-const REFUSED: [&str; 6] =
-    ["audio", "draft_model", "functions", "prediction", "suffix", "web_search_options"];
+/// Fields that would change the answer and are not offered, beside those that every protocol refuses.
+const REFUSED: [&str; 3] = ["draft_model", "prediction", "suffix"];
 const BUDGET: &str = "thinking_budget";
 
 pub(crate) fn parse_chat(body: &[u8]) -> Result<CompletionRequest, Failure> {
@@ -54,12 +53,6 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
         fields.remove("max_tokens");
     }
     let mut request = common(&fields, prompts)?;
-    // With as many candidates as answers, none is dropped.
-    if integer(&fields, "best_of", 1, limits::CHOICES.into())?
-        .is_some_and(|best_of| best_of > request.choices.into())
-    {
-        return Err(unsupported("best_of", "a `best_of` above `n` is not supported"));
-    }
     request.echo = echo;
     if is_prompt_alone {
         request.max_tokens = Some(0);
@@ -81,10 +74,6 @@ pub(crate) fn parse_text(body: &[u8]) -> Result<CompletionRequest, Failure> {
 fn common(fields: &Map<String, Value>, prompts: Vec<Prompt>) -> Result<CompletionRequest, Failure> {
     refuse(fields, &REFUSED)?;
     let ignore_eos = boolean(fields, "ignore_eos")?.unwrap_or(false);
-    // Load generators send both, and no end token can come before `min_tokens` then.
-    if !ignore_eos && asks(fields, "min_tokens") {
-        return Err(unsupported("min_tokens", "`min_tokens` is supported only beside `ignore_eos: true`"));
-    }
 
     let model = text(fields, "model")?.ok_or_else(|| missing("model"))?;
     // As in vLLM and llama-server, -1 asks for a random seed.
@@ -138,7 +127,7 @@ fn message(builder: &mut Builder, i: usize, item: &Value) -> Result<(), Failure>
         Some(Value::Array(calls)) => calls,
         Some(_) => return Err(wrong_type(&at("tool_calls"), "a list")),
     };
-    let content = match item.get("content") {
+    let mut content: Content = match item.get("content") {
         None | Some(Value::Null) if matches!(role, "assistant" | "tool") => {
             let refusal = item.get("refusal").and_then(Value::as_str);
             refusal.unwrap_or_default().to_owned().into()
@@ -150,7 +139,12 @@ fn message(builder: &mut Builder, i: usize, item: &Value) -> Result<(), Failure>
     };
     match role {
         "system" | "developer" => builder.push("system", content),
-        "user" => builder.push("user", content),
+        "user" => {
+            attachments::beside_content(item)
+                .into_iter()
+                .for_each(|file| content.append(Content::of_file(file)));
+            builder.push("user", content);
+        }
         "tool" => {
             let id = item.get("tool_call_id").and_then(Value::as_str);
             builder.result(&at("tool_call_id"), id, content)?;
@@ -305,6 +299,9 @@ fn top_logprobs(fields: &Map<String, Value>) -> Result<Option<u32>, Failure> {
 /// vLLM's field. As there, a stream has no place for its answer.
 fn prompt_logprobs(fields: &Map<String, Value>, stream: bool) -> Result<Option<u32>, Failure> {
     let name = field_names::PROMPT_LOGPROBS;
+    if fields.get(name).is_some_and(|value| *value == false) {
+        return Ok(None);
+    }
     let top = integer(fields, name, 0, i64::from(limits::TOP_LOGPROBS))?;
     if top.is_some() && stream {
         return Err(unsupported(name, &format!("`{name}` needs `stream: false`")));

@@ -28,7 +28,7 @@ const CHECKED: [&str; 6] =
 /// Reads a request. `metadata`, `context_management` and `cache_control` say nothing to a model.
 pub(crate) fn parse(body: &[u8]) -> Result<CompletionRequest, Failure> {
     let fields = object(body)?;
-    refuse(&fields, &["container", "logprobs", "mcp_servers"])?;
+    refuse(&fields, &["container", "logprobs", "mcp_servers", "top_logprobs"])?;
     refuse_choices(&fields)?;
     let model = text(&fields, "model")?.ok_or_else(|| missing("model"))?;
     let config = fields.get("output_config");
@@ -180,7 +180,7 @@ fn content(at: &str, value: &Value) -> Result<Content, Failure> {
 fn document(at: &str, block: &Value) -> Result<Content, Failure> {
     let source = &block["source"];
     let mut document = match source["type"].as_str() {
-        Some("text") => source["data"].as_str().unwrap_or_default().to_owned().into(),
+        Some("text") if source["data"].is_string() => content(at, &source["data"])?,
         Some("content") => content(at, &source["content"])?,
         _ => return unknown_parts::read(at, "blocks", block),
     };
@@ -188,7 +188,7 @@ fn document(at: &str, block: &Value) -> Result<Content, Failure> {
         document.insert(&format!("{context}\n"));
     }
     document.insert(&attachments::titled(block["title"].as_str(), ""));
-    Ok(document)
+    Ok(Content { is_of_files: true, ..document })
 }
 
 fn tools(fields: &Map<String, Value>) -> Result<Tools, Failure> {
