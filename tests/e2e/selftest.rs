@@ -366,10 +366,12 @@ fn a_planted_wrong_kernel_is_caught() {
     assert!(kernels["details"]["failed"].to_string().contains("product/"), "{kernels:#}");
 
     machine.pull_model();
-    serve(&mut machine);
-    assert!(machine.log().contains("failed its self-test"), "{}", machine.log());
+    machine.start_node("mlx");
+    // Attention turns the 10 % into an error above 0.2.
+    eventually("the model is refused", SOON, || machine.log().contains("has found wrong values"));
+    assert_ne!(post_to(machine.node, "/v1/chat/completions", &greedy("Hi", 1)).0, 200);
     let (level, found) = diagnosis(&machine, "engine self-test").unwrap();
-    assert!(level == "warning" && found.contains("product/"), "{found}");
+    assert!(level == "broken" && found.contains("attention/"), "{found}");
 }
 
 /// A changed byte would break the signature of a Mac's program.

@@ -85,7 +85,7 @@ async fn run_short(program: &Path, timeout: Duration) -> Outcome {
 fn outcome(result: Result<EngineSelftest, EngineFault>) -> Outcome {
     match result {
         Ok(result) => {
-            let mut failures = Vec::from_iter(result.failures());
+            let mut failures: Vec<_> = result.failures().collect();
             failures.sort_by_key(|check| (!check.is_wrong(), BlockUsers::of(&check.name) != BlockUsers::All));
             Outcome::Tested {
                 switched_off: result.wrong_paths(),

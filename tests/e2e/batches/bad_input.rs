@@ -70,8 +70,18 @@ fn bad_messages(client: Client<'_>) {
         let message = answer["error"]["message"].as_str().unwrap_or_default();
         assert!(status == 400 && message.contains("requests.") && message.contains(cause), "{answer}");
     }
+}
 
-    let id = id_of(&create(json!([request("a", chat(0)), request("b", too_hot)])).1);
+#[test]
+fn an_invalid_request_of_anthropics_batch_fails_alone() {
+    let machine = start(Machine::empty());
+    let client = Client { port: machine.node, key: "none" };
+    let mut too_hot = chat(1);
+    too_hot["temperature"] = 9.into();
+    let requests = json!([{ "custom_id": "a", "params": chat(0) }, { "custom_id": "b", "params": too_hot }]);
+
+    let id = id_of(&client.ok("POST", "/v1/messages/batches", &json!({ "requests": requests })));
+
     let counts = client.wait_for(&id, has_ended)["request_counts"].take();
     assert_eq!((&counts["succeeded"], &counts["errored"]), (&json!(1), &json!(1)), "{counts}");
     assert!(client.download(&format!("/v1/messages/batches/{id}/results")).contains("temperature"));
