@@ -61,7 +61,7 @@ mod tests {
 
     /// The models that do not load once every check with this start of its name is wrong.
     fn barred(start: &str, quantizes_kv: bool) -> Vec<&'static str> {
-        let names = cases(&Backend::detect(), Size::Short).map(|case| case.name);
+        let names = cases(&Backend::detect(), Size::Medium).map(|case| case.name);
         let wrong = WrongBlocks(names.filter(|name| name.starts_with(start)).collect());
         assert!(!wrong.0.is_empty(), "no check begins with {start}");
 
