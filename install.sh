@@ -152,7 +152,7 @@ select_mlx() {
     echo "Using MLX for macOS $best and later."
 }
 
-# Puts the files and folders on standard input on the disk. $1 is a program; those of older versions lack the option.
+# Puts the files and folders on standard input on the disk. $1 is a program, which may not run yet.
 flush() {
     tr '\n' '\0' | xargs -0 "$1" update --sync >/dev/null 2>&1 || sync
 }
@@ -165,51 +165,11 @@ remove_listed() {
     done <"$programs/installed.txt"
 }
 
-# Does what `pomona uninstall` does first, with the commands of the versions that lack it.
-retire_older_version() {
-    state="${POMONA_STATE:-${HOME:?}/.pomona}"
-    if [ -f "$state/cluster/ca.key" ]; then
-        echo 'This machine has a coordinator, so it has not left its cluster.'
-    elif node=$(cat "$state/node/membership/node" 2>/dev/null); then
-        if ! { has_command leave && "$programs/pomona" leave --within 60 ${yes:+"$yes"}; }; then
-            [ -n "$yes" ] || ! has_command leave ||
-                fail "nothing was removed; 'pomona leave --force' leaves without the cluster, then run this again"
-            "$programs/pomona" leave --yes --force >/dev/null 2>&1 || true
-            echo "The cluster still lists this machine: an operator runs 'pomona node remove $node'."
-        fi
-    fi
-    real_programs=$(cd "$programs" && pwd -P)
-    for part in node coordinator; do
-        if grep -qsF -e "$real_programs/pomona" -e "$programs/pomona" -e "$prefix/bin/pomona" \
-            "/Library/LaunchDaemons/dev.pomona.$part.plist" "/etc/systemd/system/pomona-$part.service"; then
-            "$programs/pomona" "$part" uninstall-service ||
-                fail 'cannot remove the service, so the programs stay; run this in a terminal, as an administrator'
-        fi
-    done
-    { has_command down && "$programs/pomona" down >/dev/null; } ||
-        echo 'If Pomona still runs in a terminal, stop it with Ctrl-C.'
-}
-
-has_command() {
-    "$programs/pomona" "$1" --help >/dev/null 2>&1
-}
-
 uninstall() {
     [ -f "$programs/installed.txt" ] || fail "this script has installed nothing in $prefix"
     yes=''
     [ -t 0 ] || yes=--yes
-    if has_command uninstall; then
-        "$programs/pomona" uninstall --prefix "$prefix" ${yes:+"$yes"}
-        return
-    fi
-    retire_older_version
-    # The disk cache holds prompts. Older versions have no such command, and no cache.
-    "$programs/pomona" cache clear 2>/dev/null || true
-    # So do the inputs and results of batches.
-    rm -rf "${POMONA_STATE:-${HOME:?}/.pomona}/blobs"
-    remove_listed
-    rm -rf "$programs" "$prefix/share/doc/pomona"
-    echo "Removed Pomona from $prefix. Models and state stay in ${POMONA_STATE:-~/.pomona}."
+    "$programs/pomona" uninstall --prefix "$prefix" ${yes:+"$yes"}
 }
 
 install_tree() {

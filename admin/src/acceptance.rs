@@ -26,7 +26,7 @@ pub(crate) const ROUTES: &[Route] = &[LIST_STEPS.route, ADD_STEP.route, RENEW_TR
 pub struct TrialRequest {
     #[serde(flatten)]
     pub trial: Trial,
-    /// Empty leaves the choice to the coordinator. Coordinators before 0.7.0 always choose.
+    /// Empty leaves the choice to the coordinator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
     /// Whether the run has its plan. From then on, the knobs of other machines do not concern it.

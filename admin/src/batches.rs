@@ -24,7 +24,7 @@ pub(crate) const ROUTES: &[Route] = &[LIST.route, CANCEL.route, OF_NODE.route];
 /// Key of a job's metadata under which `pomona batch run` names the file that it converted and uploaded.
 pub const FILE_NAME_KEY: &str = "pomona_file";
 
-/// The response to the removal of a key, a node or a coordinator. Coordinators up to 0.3.0 send only `changed`.
+/// The response to the removal of a key, a node or a coordinator.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Removal {
     pub changed: bool,

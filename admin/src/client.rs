@@ -139,7 +139,7 @@ impl Client {
         };
         let mut stream = self.within(route.timeout, open).await?;
         let mut decoder = Decoder::<MAX_EVENT_BYTES>::default();
-        // Coordinators up to 0.2.0 send no heartbeats, so silence leads to a ping and not to an error.
+        // Silence leads to a ping and not to an error: a coordinator may only be busy.
         while let Some(frame) = self.while_alive(async { Ok(stream.frame().await) }).await? {
             let chunk = frame.map_err(disconnected)?.into_data().unwrap_or_default();
             let mut input = &chunk[..];

@@ -34,7 +34,7 @@ pub struct UsageCopy {
 pub struct Retirement {
     #[serde(flatten)]
     pub removal: Removal,
-    /// Only if a coordinator removed itself. Those up to 0.4.0 hand nothing over.
+    /// Only if a coordinator removed itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<Handover>,
 }
@@ -73,13 +73,13 @@ pub struct CoordinatorStatus {
     /// Why it has stopped writing, if it has and tells so.
     pub stopped: Option<String>,
     /// Whether the coordinator refuses all requests, because it takes itself for removed. `None` for the answering
-    /// coordinator, and for any that is not connected or is too old to say.
+    /// coordinator, and for any that is not connected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired: Option<bool>,
     /// The coordinator whose notice has retired it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removed_by: Option<u64>,
-    /// Whether the coordinator was restored, and has waited for the others for 10 s. Versions up to 0.8.0 do not tell.
+    /// Whether the coordinator was restored, and has waited for the others for 10 s.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
     /// The parts of its state that differ from the answering coordinator's at one log index, such as "API keys".
@@ -91,6 +91,9 @@ pub struct CoordinatorStatus {
     /// Whether a wrong clock, its own or the answering coordinator's, keeps the two apart.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub clock_differs: bool,
+    /// Whether its Pomona is too old to get a session with another coordinator.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
 }
 
 impl CoordinatorStatus {

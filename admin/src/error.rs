@@ -75,7 +75,7 @@ impl AdminError {
         )
     }
 
-    /// Reads a failed response. Coordinators up to 0.2.0 send no code, and no body for an unknown route.
+    /// Reads a failed response.
     pub fn from_response(status: StatusCode, body: &[u8]) -> Self {
         #[derive(Deserialize)]
         struct Sent {
@@ -85,7 +85,6 @@ impl AdminError {
         let code = ErrorCode::of_status(status);
         match serde_json::from_slice::<Sent>(body) {
             Ok(sent) => Self::new(sent.code.unwrap_or(code), sent.error),
-            Err(_) if matches!(status.as_u16(), 404 | 405) => Self::unknown_route(),
             Err(_) => Self::new(code, format!("{status}: {}", String::from_utf8_lossy(body).trim())),
         }
     }
@@ -114,13 +113,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_older_and_newer_coordinators_have_a_code() {
+    fn every_error_has_a_code() {
         for (status, body, code) in [
             (503, r#"{"error":"x","code":"no_quorum"}"#, ErrorCode::NoQuorum),
             (409, r#"{"error":"x"}"#, ErrorCode::Conflict),
             (404, r#"{"error":"x"}"#, ErrorCode::NotFound),
-            (404, "", ErrorCode::UnknownRoute),
-            (405, "", ErrorCode::UnknownRoute),
             (400, "Invalid URL", ErrorCode::BadRequest),
             (409, r#"{"error":"x","code":"new","more":1}"#, ErrorCode::Other),
         ] {

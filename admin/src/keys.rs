@@ -67,10 +67,10 @@ pub struct TermsChange {
     pub private: Option<bool>,
     /// By `NAME`, or `MODEL:NAME`; null removes a limit.
     pub limits: BTreeMap<String, Option<u64>>,
-    /// Accepts a missing model whose name is close to an existing one. Coordinators up to 0.2.0 refuse the field.
+    /// Accepts a missing model whose name is close to an existing one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_missing_models: bool,
-    /// Seconds from now until the key expires, also if it has expired. Coordinators up to 0.9.0 refuse the field.
+    /// Seconds from now until the key expires, also if it has expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ends_in_s: Option<u64>,
 }
@@ -90,7 +90,7 @@ pub struct CreatedKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKey {
     pub changed: bool,
-    /// The key's end, if it has one. Coordinators up to 0.9.0 send none.
+    /// The key's end, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_s: Option<u64>,
     /// Models that the change names and the cluster does not have.
@@ -111,7 +111,7 @@ pub struct RotatedKey {
     pub name: String,
     #[serde(rename = "key")]
     pub secret: String,
-    /// The key's end, which a rotation keeps. Coordinators up to 0.9.0 send none.
+    /// The key's end, which a rotation keeps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_s: Option<u64>,
 }

@@ -34,7 +34,7 @@ pub struct Knobs {
 pub struct KnobChange {
     pub set: BTreeMap<String, u32>,
     pub to_version: Option<u64>,
-    /// Refuses the change unless this version is in force. Version 0.1.0 refuses the field.
+    /// Refuses the change unless this version is in force.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
     pub by: String,

@@ -58,10 +58,10 @@ pub struct TokenRequest {
     /// Empty to keep the machine's own name.
     pub name: String,
     pub lease: Option<LeaseTerms>,
-    /// Makes the machine this operator's. Coordinators up to 0.2.0 refuse the field.
+    /// Makes the machine this operator's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub operator: Option<String>,
-    /// How many nodes it admits; one by default. Coordinators up to 0.3.0 refuse the field.
+    /// How many nodes it admits; one by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uses: Option<u32>,
 }
@@ -97,7 +97,7 @@ pub struct NodeIdentity {
     pub approved: bool,
     /// Fingerprint of its key; `None` for a node that runs beside a coordinator and never joined.
     pub words: Option<String>,
-    /// The number of the coordinator on its machine. Coordinators up to 0.5.0 send none.
+    /// The number of the coordinator on its machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coordinator: Option<u64>,
 }

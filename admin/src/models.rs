@@ -13,8 +13,6 @@ use crate::{Access, Changed, Endpoint, Route};
 pub const REMOVE: Endpoint<(), Changed, 1> = Endpoint::delete("/admin/v1/models/{*name}", Access::Operator);
 /// Starts to bring a model to nodes. The cluster finishes without the caller.
 pub const PULL: Endpoint<PullRequest, Pull> = Endpoint::post("/admin/v1/pulls", Access::Operator);
-/// Part of the conflict with which [`PULL`] refuses a download by a node that can only copy.
-pub const TOO_OLD_TO_DOWNLOAD: &str = "is too old to download on request";
 /// The progress of a pull on each of its nodes.
 pub const PULL_PROGRESS: Endpoint<Pull, Vec<NodeProgress>> =
     Endpoint::post("/admin/v1/pulls/progress", Access::Operator);
@@ -119,8 +117,7 @@ pub enum Stage {
         total: u64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         source: Option<CopySource>,
-        /// Why the copy stands still, until it goes on by itself. Not a stage of its own, which older programs would
-        /// fail to decode.
+        /// Why the copy stands still, until it goes on by itself.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         waiting: Option<String>,
     },
@@ -268,21 +265,5 @@ mod tests {
     #[test]
     fn a_pull_waits_a_day_for_an_interrupted_copy() {
         assert_eq!(polls_until_the_end(&[Stage::Ready, Stage::waiting("away")]), Some(2 * 24 * 3600));
-    }
-
-    #[test]
-    fn released_programs_read_a_waiting_copy_as_a_copy() {
-        #[derive(Debug, PartialEq, Deserialize)]
-        #[serde(tag = "stage", rename_all = "snake_case")]
-        enum Released {
-            Copying { done: u64, total: u64 },
-        }
-
-        let sent = serde_json::to_string(&Stage::waiting("away")).unwrap();
-        assert_eq!(serde_json::from_str::<Released>(&sent).unwrap(), Released::Copying { done: 0, total: 0 });
-
-        let released = r#"{"stage":"copying","done":0,"total":2}"#;
-        assert_eq!(serde_json::from_str::<Stage>(released).unwrap(), Stage::copy_of(2));
-        assert_eq!(serde_json::to_string(&Stage::copy_of(2)).unwrap(), released);
     }
 }

@@ -6,6 +6,7 @@ use std::fmt;
 
 use pomona_common::machine::report::{NodeReport, split_blocked};
 use pomona_common::protocol::illness::Symptom;
+use pomona_common::protocol::join::UPDATE_REMEDY;
 use pomona_common::{ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence, ShedRecord, StalledBatch};
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,9 @@ use serde::{Deserialize, Serialize};
 pub use self::reason::Reason;
 use crate::shell_word;
 
-/// Begins the reason in [`NodeReport::blocked`], after a model's name. Coordinators up to 0.4.0 show it as a failed load.
+/// Why a member that dials gets no session.
+pub(crate) const TOO_OLD: &str = "its version of Pomona is too old for the cluster";
+/// Begins the reason in [`NodeReport::blocked`], after a model's name.
 pub const ENGINE_CRASHES: &str = "the engine keeps crashing";
 
 /// The reason of a node that serves only its owner.
@@ -119,13 +122,14 @@ impl Stalled {
     }
 }
 
-/// Inputs of [`node_state`]. Coordinators of every version send them in their status, but up to 0.4.0 not `stopped`.
+/// Inputs of [`node_state`].
 #[derive(Debug, Clone, Copy)]
 pub struct StateInputs<'a> {
     pub name: &'a str,
     pub approved: bool,
     pub presence: Presence,
     pub stopped: bool,
+    pub refused: bool,
     pub declines: bool,
     /// Planned models; `None` until the planner has seen the node's first report.
     pub planned: Option<usize>,
@@ -181,11 +185,14 @@ fn disconnected(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
         "Pomona or the machine was shut down",
         "run `pomona up` there, or `pomona up --service` if it has a service",
     );
+    let refused = Reason::with_remedy(TOO_OLD, UPDATE_REMEDY);
     Some(match facts.presence {
         Presence::Here => return None,
         Presence::Suspected => {
             (NodeState::Suspected, Reason::new("its report is late, so it gets no new requests"))
         }
+        Presence::Away if facts.refused => (NodeState::Away, refused),
+        Presence::Lost if facts.refused => (NodeState::Lost, refused),
         Presence::Away if facts.stopped => (NodeState::Away, stopped),
         Presence::Lost if facts.stopped => (NodeState::Lost, stopped),
         Presence::Away | Presence::Lost if facts.planned.is_none() => (
@@ -305,6 +312,7 @@ mod tests {
             approved: true,
             presence: Presence::Here,
             stopped: false,
+            refused: false,
             declines: false,
             planned: Some(1),
             availability: Availability::Open,

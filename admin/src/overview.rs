@@ -97,7 +97,6 @@ pub struct NodeOverview {
     pub version: Option<String>,
     pub address: Option<IpAddr>,
     pub report: Option<Readings>,
-    /// Coordinators up to 0.2.0 send none.
     pub state: Option<NodeState>,
     pub state_reason: Option<String>,
 }

@@ -27,7 +27,6 @@ pub type FieldChanges = BTreeMap<String, Value>;
 pub struct Overrides {
     pub version: u64,
     pub overrides: BTreeMap<ModelName, SamplingDefaults>,
-    /// `None` from coordinators before 0.5.0.
     pub reasoning_efforts: Option<BTreeMap<ModelName, Effort>>,
     pub history: Vec<Version>,
 }

@@ -58,7 +58,7 @@ pub struct Status {
     pub last_copies: Vec<LastCopy>,
     /// Whether this view has only the caller's own node: a rented machine's, or one without a coordinator.
     pub restricted: bool,
-    /// `None` in a restricted view, and from coordinators up to 0.3.0.
+    /// `None` in a restricted view.
     pub team: Option<TeamEndpoint>,
     /// Models that refused a long input within a day, and do not cut such inputs.
     pub length_refusals: LengthRefusals,
@@ -79,7 +79,7 @@ pub struct Status {
     /// Only from a leader with a quorum.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes_ahead: Vec<NodeAhead>,
-    /// The problems with their remedies, the worst first. Coordinators before 0.9.0 send none here.
+    /// The problems with their remedies, the worst first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub attention: Vec<Item>,
 }
@@ -126,7 +126,7 @@ pub struct TeamEndpoint {
     /// Whether a new coordinator opens its endpoint too, unless it is a laptop.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_passed_on: bool,
-    /// Names of the coordinators that are unreachable, or too old to tell whether their endpoints are open.
+    /// Names of the coordinators that are unreachable, so that their endpoints are unknown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unknown_on: Vec<String>,
 }
@@ -165,6 +165,9 @@ pub struct NodeStatus {
     /// Whether it was told to stop. Its `state` is then `lost` or `away`, as scripts know it from releases.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// Whether it dials, but its Pomona is too old to get a session.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
     /// Whether its owner declines other people's requests now. Its `state` is that of its work for the owner.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declines: bool,
@@ -222,7 +225,6 @@ pub struct NodeStatus {
     pub gates: Vec<OpenGate>,
     /// The node's power budget.
     pub comfort_watts: Option<Watts>,
-    /// Coordinators up to 0.2.0 send none: read it with [`NodeStatus::state`].
     pub state: Option<NodeState>,
     pub state_reason: Option<String>,
 }
@@ -327,6 +329,7 @@ impl NodeStatus {
             words: None,
             connected: false,
             stopped: false,
+            refused: false,
             declines: false,
             connected_s: None,
             version: None,
@@ -371,6 +374,7 @@ impl NodeStatus {
     /// The state as people are shown it.
     pub fn state_name(&self) -> String {
         match self.state() {
+            NodeState::Lost | NodeState::Away if self.refused => "refused".to_owned(),
             NodeState::Lost | NodeState::Away if self.stopped => "stopped".to_owned(),
             NodeState::Working | NodeState::Idle if self.declines => "declining".to_owned(),
             state => state.to_string(),
@@ -430,6 +434,7 @@ impl NodeStatus {
             approved: self.approved,
             presence: self.presence,
             stopped: self.stopped,
+            refused: self.refused,
             declines: self.declines,
             planned: self.target.as_ref().map(|target| target.models.len()),
             availability: self.availability,
@@ -449,7 +454,7 @@ mod tests {
 
     use super::*;
 
-    /// A disconnected node with the fields of version 0.1.0.
+    /// A disconnected node with only the required fields.
     fn node(bits: u128, name: &str, model: &str) -> Value {
         json!({
             "id": NodeId::from_bits(bits), "name": name, "role": "rented", "joined_s": 1, "approved": true,

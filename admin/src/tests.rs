@@ -1,4 +1,4 @@
-//! The types against JSON that was recorded from clusters of earlier versions.
+//! The types against JSON that was recorded from a cluster of the last release.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -6,8 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{Endpoint, Events, Route};
 
-const GOLDENS: [(&str, &str); 2] =
-    [("0.2.0", include_str!("../golden/0.2.0.jsonl")), ("0.3.0", include_str!("../golden/0.3.0.jsonl"))];
+const GOLDEN: &str = include_str!("../golden/0.10.0.jsonl");
 
 #[derive(Deserialize)]
 struct Exchange {
@@ -124,16 +123,14 @@ fn are_close(old: &Value, new: &Value) -> bool {
 #[test]
 fn recorded_exchanges_round_trip_losslessly() {
     let (checks, mut problems) = (checks(), Vec::new());
-    for (version, lines) in GOLDENS {
-        for line in lines.lines() {
-            let exchange: Exchange = serde_json::from_str(line).unwrap();
-            let at = format!("{version} {} {} ", exchange.method, exchange.path);
-            let (route, _) = Route::find(&exchange.method, &exchange.path).expect(&at);
-            let (_, round_trip) = checks.iter().find(|(other, _)| other == route).expect(&at);
-            match round_trip(&exchange) {
-                Ok(written) => problems.extend(losses(&at, &exchange.response, Some(&written))),
-                Err(error) => problems.push(format!("{at}: {error}")),
-            }
+    for line in GOLDEN.lines() {
+        let exchange: Exchange = serde_json::from_str(line).unwrap();
+        let at = format!("{} {} ", exchange.method, exchange.path);
+        let (route, _) = Route::find(&exchange.method, &exchange.path).expect(&at);
+        let (_, round_trip) = checks.iter().find(|(other, _)| other == route).expect(&at);
+        match round_trip(&exchange) {
+            Ok(written) => problems.extend(losses(&at, &exchange.response, Some(&written))),
+            Err(error) => problems.push(format!("{at}: {error}")),
         }
     }
     assert!(problems.is_empty(), "{problems:#?}");

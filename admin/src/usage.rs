@@ -29,7 +29,7 @@ pub(crate) const ROUTES: &[Route] = &[CURRENT.route, MONTH.route, SERIES.route, 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CurrentUsage {
     pub month: Vec<Totals>,
-    /// The month's requests without a key, by the machine that sent them. Coordinators before 0.5.0 send none.
+    /// The month's requests without a key, by the machine that sent them.
     #[serde(default)]
     pub senders: Vec<Totals>,
     /// The newest usage records of each class, as their endpoints wrote them. One without a key also has the name of

@@ -196,12 +196,10 @@ pub(crate) const FIRST_MODEL_VARIABLE: &str = "POMONA_FIRST_MODEL";
 pub(crate) const CLOCK_SCRIPT_VARIABLE: &str = "POMONA_CLOCK_SCRIPT";
 
 /// Variables without a key in the file. Those without a constant are read by the engine's program.
-pub(crate) const KEYLESS_VARIABLES: [&str; 7] = [
+pub(crate) const KEYLESS_VARIABLES: [&str; 6] = [
     "POMONA_ENGINE_DEVICE",
     "POMONA_ENGINE_DISABLE",
     "POMONA_ENGINE_FORCE",
-    // Version 0.4.0 reads it, so it is no misspelling.
-    "POMONA_ENGINE_TRY",
     FIRST_MODEL_VARIABLE,
     "POMONA_WIRE_WEIGHTS",
     CLOCK_SCRIPT_VARIABLE,

@@ -31,14 +31,8 @@ impl FromStr for BlobDigest {
     type Err = InvalidDigest;
 
     fn from_str(text: &str) -> Result<Self, InvalidDigest> {
-        if text.len() != 64 || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
-            return Err(InvalidDigest);
-        }
-        let mut bytes = [0; 32];
-        for (index, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * index..2 * index + 2], 16).map_err(|_| InvalidDigest)?;
-        }
-        Ok(Self(bytes))
+        let bytes = data_encoding::HEXLOWER.decode(text.as_bytes()).or(Err(InvalidDigest))?;
+        bytes.try_into().map(Self).or(Err(InvalidDigest))
     }
 }
 

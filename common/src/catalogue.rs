@@ -53,7 +53,7 @@ impl ModelDigests {
         start + YES_NO_SUFFIX
     }
 
-    /// Whether it is such a reranker, which older nodes cannot open.
+    /// Whether it is such a reranker.
     pub fn is_yes_no(&self) -> bool {
         self.weights.ends_with(YES_NO_SUFFIX)
     }
@@ -64,7 +64,7 @@ impl ModelDigests {
         digest.chars().take(DIGEST_CHARS - suffix.len()).collect::<String>() + &suffix
     }
 
-    /// Bytes of the model's n-gram table, rounded up to a mebibyte. Older nodes cannot open a model that has one.
+    /// Bytes of the model's n-gram table, rounded up to a mebibyte.
     pub fn table_bytes(&self) -> Option<u64> {
         let mebibytes: u32 = self.weights.rsplit_once(TABLE_MARK)?.1.parse().ok()?;
         Some(u64::from(mebibytes) << 20)

@@ -61,7 +61,7 @@ pub struct EncoderSpec {
     pub asks_yes_no: bool,
 }
 
-/// Makes endpoints of older releases refuse a chat with the cause.
+/// Stored digests cover these words.
 const TEMPLATE_START: &str =
     "{{ raise_exception('this is an embedding or rerank model, which cannot chat') }}{# ";
 const TEMPLATE_END: &str = " #}";
@@ -101,8 +101,7 @@ impl EncoderSpec {
             pairs.find_map(|(key, value)| (key == name).then_some(value))
         };
         let (task, prefix) = (field("task")?, field("prefix")?);
-        let byte = |at: usize| u8::from_str_radix(prefix.get(at..at + 2)?, 16).ok();
-        let prefix: Option<Vec<u8>> = (0..prefix.len()).step_by(2).map(byte).collect();
+        let prefix = hex::decode(prefix);
         let mut tasks = ModelTask::ENCODERS.into_iter();
         Some(Self {
             task: tasks.find(|known| known.as_str() == task)?,

@@ -35,10 +35,8 @@ pub enum Failure {
         detail: String,
         retry_after_s: u32,
     },
-    /// The form of [`Failure::ContextExceeded`] before protocol 18.
-    #[error(
-        "the request needs {needed} KV cache bytes and the budget is {budget}: shorten the prompt or lower `max_tokens`, or raise `engine.kv_budget_mib`"
-    )]
+    /// Reserved: nothing sends it, and it keeps the positions of the later variants.
+    #[error("the request needs {needed} KV cache bytes and the budget is {budget}")]
     TooLarge {
         /// Bytes it would take.
         needed: u64,
@@ -91,7 +89,7 @@ pub enum Failure {
     #[error("the engine could not compute the answer: {detail}")]
     DeviceFailed {
         detail: String,
-        /// The form of [`Failure::GpuLimited`] in protocol 29: the request's tokens, and the limit.
+        /// Reserved for its position; always `None`.
         too_long: Option<(u32, u32)>,
     },
     /// The client has fallen so far behind its stream that the endpoint's buffer is full.
@@ -140,19 +138,13 @@ pub enum AnswerFault {
     OnlyReasoning,
 }
 
-/// Marks a [`Failure::ModelNotLoaded`] as a refusal of images. Every peer knows that variant, and asks other targets.
-const TOO_OLD_FOR_IMAGES: &str = "too old for images";
-/// Marks a [`Failure::ModelNotLoaded`] as an owner's refusal, likewise.
+/// Marks a [`Failure::ModelNotLoaded`] as an owner's refusal. Every peer knows that variant, and asks other targets.
 const DECLINED: &str = "declined other people's requests";
 /// Marks a [`Failure::ModelNotLoaded`] as the error of an adopted server, likewise.
 pub const ADOPTED_SERVER: &str = "the server of this model";
 /// Marks a [`Failure::Internal`] as the end of a spoiled answer. Every peer knows that variant, and none resumes from it.
 const SPOILED_ANSWER: &str =
     "the model's weights were found spoiled during this answer, so it may be wrong; send the request again";
-/// Duration of a first limit on lengths in 0.6.0.
-const FIRST_LIMIT_S: u32 = 300;
-/// Most machines that a refusal names.
-const MAX_NAMED_MACHINES: usize = 8;
 
 /// Stable codes of invalid requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,52 +225,16 @@ impl Failure {
         matches!(self, Failure::Internal { detail } if detail == SPOILED_ANSWER)
     }
 
-    /// The refusal of images by programs that cannot see. `machines` is empty if their names are not known.
-    pub fn too_old_for_images(model: &ModelName, machines: &[String]) -> Self {
-        let mut names = machines[..machines.len().min(MAX_NAMED_MACHINES)].join(", ");
-        if machines.len() > MAX_NAMED_MACHINES {
-            names = format!("{names} and {} more", machines.len() - MAX_NAMED_MACHINES);
-        }
-        let detail = match machines {
-            [] => format!(
-                "its nodes or the coordinator are {TOO_OLD_FOR_IMAGES}: `pomona doctor` names the machines to update"
-            ),
-            _ => {
-                format!("Pomona or its engine on {names} is {TOO_OLD_FOR_IMAGES}: run `pomona update` there")
-            }
-        };
-        Failure::not_loaded(model, detail)
-    }
-
     /// No machine can say at the moment whether a model sees.
     pub fn vision_unknown(model: &ModelName) -> Self {
         Failure::not_loaded(model, "no node has said whether it reads images; try again")
-    }
-
-    /// What to update, if this is a [refusal of images](Self::too_old_for_images).
-    pub fn update_for_images(&self) -> Option<&str> {
-        match self {
-            Failure::ModelNotLoaded { detail, .. } if detail.contains(TOO_OLD_FOR_IMAGES) => Some(detail),
-            _ => None,
-        }
     }
 
     /// Replaces [`Failure::DeviceFailed`] by the error on which clients act.
     #[must_use]
     pub fn for_clients(self) -> Self {
         match self {
-            // Such a node does not say whether its limit is a first one, or how long it lasts.
-            Failure::DeviceFailed { too_long: Some((tokens, limit)), .. } => {
-                Failure::GpuLimited(GpuRefusal {
-                    tokens,
-                    limit,
-                    retry_after_s: FIRST_LIMIT_S,
-                    is_first: false,
-                    should_shorten: true,
-                    has_ended_engine: true,
-                })
-            }
-            Failure::DeviceFailed { detail, too_long: None } => Failure::StepFailed { detail },
+            Failure::DeviceFailed { detail, .. } => Failure::StepFailed { detail },
             other => other,
         }
     }
@@ -291,9 +247,8 @@ impl Failure {
     /// Whether a cloud may answer instead.
     pub fn may_spill(&self) -> bool {
         match self {
-            // A cloud would get notes for the images, with which the old machines answer for free.
-            Failure::ModelNotLoaded { .. } => self.update_for_images().is_none(),
-            Failure::Overloaded { .. }
+            Failure::ModelNotLoaded { .. }
+            | Failure::Overloaded { .. }
             | Failure::TooLarge { .. }
             | Failure::ContextExceeded { .. }
             | Failure::GpuLimited(_)
@@ -374,22 +329,4 @@ fn unavailability(detail: &str) -> &'static str {
 
 fn with_no_cloud(detail: &str, why: &str) -> String {
     format!("{detail}; cloud fallback also failed: {why}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_refusal_of_images_is_recognised_and_names_a_bounded_number_of_machines() {
-        let model: ModelName = "m".parse().unwrap();
-        let machines: Vec<String> = (1..=10).map(|number| format!("n{number}")).collect();
-        for (count, expected) in [(0, "pomona doctor"), (2, "on n1, n2 is"), (10, "n8 and 2 more is")] {
-            let refusal = Failure::too_old_for_images(&model, &machines[..count]).and_no_cloud("none is up");
-            assert!(refusal.update_for_images().unwrap().contains(expected), "{refusal}");
-            assert!(refusal.is_retryable());
-        }
-        let loading = Failure::not_loaded(&model, "a node is loading it");
-        assert_eq!(loading.update_for_images(), None);
-    }
 }

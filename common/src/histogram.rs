@@ -22,7 +22,7 @@ impl Histogram {
         Self { first, counts: vec![0; buckets.max(1)], sum: 0.0 }
     }
 
-    /// For latencies: 1 ms to 70 minutes. Versions up to 0.5.0 end at 65 s.
+    /// For latencies: 1 ms to 70 minutes.
     pub fn for_millis() -> Self {
         Self::new(1.0, 24)
     }
@@ -42,16 +42,6 @@ impl Histogram {
         }
         self.counts[index] += 1;
         self.sum += value;
-    }
-
-    /// Adds empty buckets up to the highest bound of `wider`. Values above its own highest bound stay in the last one.
-    #[must_use]
-    pub fn widened_to(&self, wider: &Self) -> Self {
-        let mut counts = self.counts.clone();
-        let overflow = counts.pop().unwrap_or(0);
-        counts.resize(counts.len().max(wider.counts.len() - 1), 0);
-        counts.push(overflow);
-        Self { counts, ..*self }
     }
 
     /// Whether another process can have made it by recording: bounded, and with finite numbers.
@@ -107,19 +97,7 @@ mod tests {
         assert_eq!(filled, [(131_072.0, 1), (1_048_576.0, 1), (4_194_304.0, 1)]);
         let bounds = |of: &Histogram| of.buckets().take(17).map(|(bound, _)| bound).collect::<Vec<_>>();
         assert_eq!(bounds(&latencies), bounds(&Histogram::new(1.0, 18)));
-        // Every released version checks a peer's histogram by this rule.
+        // Coordinators check a peer's histogram by this rule.
         assert!(latencies.is_sound());
-    }
-
-    #[test]
-    fn widening_keeps_every_count_and_never_narrows() {
-        let mut narrow = Histogram::new(1.0, 3);
-        for value in [1.0, 2.0, 2.0, 3.0] {
-            narrow.record(value);
-        }
-
-        let widened = narrow.widened_to(&Histogram::new(1.0, 5));
-        assert_eq!((&widened.counts[..], widened.sum()), (&[1, 2, 0, 0, 1][..], 8.0));
-        assert_eq!(widened.widened_to(&narrow), widened);
     }
 }

@@ -132,7 +132,7 @@ impl NodeId {
 #[serde(into = "String", try_from = "String")]
 pub struct ModelName(Arc<str>);
 
-/// Ends the name of a model's next version. 0.3.0 and older ignore folders that end with `.partial`.
+/// Ends the name of a model's next version.
 pub const NEXT_VERSION_SUFFIX: &str = "_next-version.partial";
 
 impl ModelName {

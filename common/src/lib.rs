@@ -22,7 +22,6 @@ pub mod plain_text;
 pub mod platform;
 pub mod policy;
 pub mod protocol;
-pub mod protocol_versions;
 pub mod quantile;
 mod recently_used;
 pub mod request;

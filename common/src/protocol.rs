@@ -25,3 +25,7 @@ pub mod store;
 pub mod stream_request;
 pub mod trial;
 pub mod weights;
+
+/// The version of the protocol between nodes, coordinators and engines. Any other is refused, so a change is a release
+/// for which all machines stop. Additions travel by name instead.
+pub const PROTOCOL: u16 = 30;

@@ -169,7 +169,7 @@ pub struct Hints {
     /// The node on the client's machine. Without it, a node that does not share takes the request for another person's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<NodeId>,
-    /// Set by a node for its engine, because an older node cannot read `GenerationEvent::Prefill`.
+    /// Set by a node for its engine, which then sends `GenerationEvent::Prefill`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub wants_prefill_progress: bool,
     /// A more urgent class uses the models in its way. The node parks it, although no plan has its model there yet.
@@ -188,7 +188,7 @@ pub struct Hints {
     #[serde(skip_serializing_if = "is_zero")]
     pub failed_devices: u32,
     /// Set by a router for one node, which has not failed the request before. An unwell engine then gives it up at its
-    /// first failure, and a silent one's node grants it, since the router moves it. Routers up to 0.9.0 do not.
+    /// first failure, and a silent one's node grants it, since the router moves it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub can_go_elsewhere: bool,
     /// Set by a node for a coordinator: the node's own engine has refused or failed the request.

@@ -9,12 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pomona_api::{Backend, Suspension};
-use pomona_common::machine::report::NodeReport;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
-use pomona_common::protocol::node_facts::NodeFacts;
-use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::protocol_versions::FACTS_SINCE;
 use pomona_common::{Audience, KeyPrint, NodeId};
 use pomona_decide::{ClusterState, Command};
 use pomona_link::{
@@ -36,8 +32,6 @@ use crate::nodes::sessions::refusal;
 
 /// Time limit for a node's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Wait for a hello before a refusal: nodes up to 0.2.0 read its reason only while they await the welcome.
-const HELLO_GRACE: Duration = Duration::from_millis(200);
 /// Interval at which nodes' certificates are checked.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time in which calls may end after this coordinator's removal, such as the command that has removed it.
@@ -72,7 +66,7 @@ pub(crate) async fn serve(
             }
             Err(_) => return session.close("no hello"),
         },
-        why = async { tokio::time::sleep(HELLO_GRACE).await; refused().await } => Err(why),
+        why = refused() => Err(why),
     };
     let outcome = match hello {
         Ok(hello) => tokio::select! {
@@ -232,8 +226,7 @@ fn unsent(
     updates.extend(fetch_orders::unsent(state, id, connected, &backend.sessions));
     // After the orders, because the facts say which of them wait.
     updates.extend(sent.facts(state, id, backend, peers));
-    let version = connected.session.version();
-    updates.into_iter().map(|update| update.for_protocol(version)).collect()
+    updates
 }
 
 fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, message: NodeMessage) {
@@ -271,7 +264,7 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
                 sessions.update_offer();
             }
         }
-        NodeMessage::EngineProtocol(protocol) => connected.snapshot_mut().engine_protocol = Some(protocol),
+        NodeMessage::EngineProtocol(_) => {}
         NodeMessage::Declines(declines) => {
             let audience = Audience::of(id, declines);
             let before = std::mem::replace(&mut connected.snapshot_mut().audience, audience);
@@ -289,10 +282,6 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         NodeMessage::LengthRefusals(refusals) => backend.learn_length_refusals(refusals, id),
         NodeMessage::Report(mut report) => {
             sessions.collector.ingest(id, &mut report);
-            if connected.session.version() < FACTS_SINCE {
-                let facts = facts_of_older_node(&backend.replica.known(), id, &report);
-                connected.set_facts(facts);
-            }
             let has_news = connected.set_report(*report);
             if has_news {
                 sessions.update_offer();
@@ -300,13 +289,6 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
             }
         }
     }
-}
-
-/// Stands in for the facts of a node up to 0.5.0, which sends none.
-fn facts_of_older_node(state: &ClusterState, id: NodeId, report: &NodeReport) -> NodeFacts {
-    let budget = state.comfort(id, &report.machine.chip);
-    let stall_cause = StallCause::guess(report, state.shedding(id).shed_level, budget);
-    NodeFacts { stall_cause, ..NodeFacts::default() }
 }
 
 /// Accepts a node's control stream and its hello.

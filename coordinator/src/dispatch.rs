@@ -182,7 +182,6 @@ impl Dispatcher {
         let state = self.replica.known();
         let cluster = self.snapshot(&state, request);
         let refusal = cluster.refusal_of_owner(request).or_else(|| cluster.restriction(request));
-        let refusal = refusal.or_else(|| cluster.refusal_of_images(request));
         refusal.unwrap_or_else(|| self.with_obstacle(request, self.not_loaded(&request.model)))
     }
 
@@ -226,9 +225,7 @@ impl Dispatcher {
                     has_had_people: reported.has_had_people(),
                     context: reported.admitted_context(model),
                     speed: reported.model_speeds.get(model).copied(),
-                    protocol: connected.protocol(),
                     is_outdated: needs_version && reported.lacks_version(model, &request.digests),
-                    is_blind: !request.images.is_empty() && connected.is_blind(),
                 });
             }
         }
@@ -267,13 +264,7 @@ impl Dispatcher {
         Some(cluster.worth_asking(search, loaded))
     }
 
-    fn request_for(
-        &self,
-        search: Search<'_>,
-        hashes: &PrefixHashes,
-        target: NodeId,
-        protocol: u16,
-    ) -> Request {
+    fn request_for(&self, search: Search<'_>, hashes: &PrefixHashes, target: NodeId) -> Request {
         let (state, request) = (self.replica.known(), search.request);
         let replicas = if request.has_long_context() {
             self.snapshot(&state, request).rendezvous_order(request)
@@ -285,7 +276,7 @@ impl Dispatcher {
         let now = self.began.elapsed();
         let nodes = self.affinity.lock().kv_sources_among((request, hashes), target, holders, now);
         let sources = nodes.into_iter().filter_map(|node| self.kv_source(node));
-        search.request_for(&state, target, protocol, sources)
+        search.request_for(&state, target, sources)
     }
 
     /// Sends a request to one node, and counts it there for as long as its stream lasts.
@@ -296,7 +287,7 @@ impl Dispatcher {
         node: NodeId,
     ) -> Option<Result<GrantedStream, Failure>> {
         let (connected, class) = (self.sessions.get(node)?, search.request.class);
-        let mut sent = self.request_for(search, hashes, node, connected.session.version());
+        let mut sent = self.request_for(search, hashes, node);
         let stages = self.offer_stages(search, node, &mut sent);
         // Counted before the node is asked, so that simultaneous requests spread.
         let in_flight = InFlight::new(connected.clone(), &sent).vouching_for(&sent);
@@ -319,7 +310,7 @@ impl Dispatcher {
 
     fn kv_source(&self, node: NodeId) -> Option<KvSource> {
         let connected = self.sessions.get(node).filter(|connected| !connected.is_engine_silent())?;
-        Some(KvSource { node, protocol: connected.session.version(), report_age: connected.report_age() })
+        Some(KvSource { node, report_age: connected.report_age() })
     }
 }
 

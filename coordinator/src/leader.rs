@@ -2,14 +2,13 @@
 //! gates, shed load, plan.
 
 mod due_role;
-mod own_node;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pomona_clocks::{settled_s, wall_s};
 use pomona_common::policy::spending::{Batch, IngressId};
-use pomona_common::{MachineRole, NodeId, limits};
+use pomona_common::{NodeId, limits};
 use pomona_decide::gates::{GateOptions, are_counted};
 use pomona_decide::{ClusterState, Command, GateWatch, Ladder, PlanningDelay, Reply, plan};
 use pomona_raft::{RaftError, Replica};
@@ -25,8 +24,6 @@ use crate::nodes::sessions::Sessions;
 
 /// Interval between rounds. A change starts one at once.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest wait of a node up to 0.9.0 for its coordinator to announce the machine's hardware.
-const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until `stop` is cancelled. A follower only keeps the timers of gates and ladder, in case it comes to lead.
 pub(crate) async fn run(
@@ -172,7 +169,7 @@ async fn cap_future_uses(replica: &Replica) {
     // A brief jump backward must not make models look unused afterwards.
     let now_s = pomona_clocks::latest_s();
     if replica.known().placement.has_use_after(now_s + pomona_clocks::TOLERANCE.as_secs()) {
-        // An older coordinator refuses it in every round, which must neither stop planning nor fill the log.
+        // A failure repeats in every round, which must neither stop planning nor fill the log.
         let outcome = replica.write(Command::CapUses { now_s }).await;
         tracing::debug!(?outcome, "setting back uses of models that lie in the future");
     }
@@ -180,7 +177,7 @@ async fn cap_future_uses(replica: &Replica) {
 
 async fn update_models(replica: &Replica, sessions: &Sessions, now_s: u64) {
     for command in model_updates::due(&replica.known(), &inventory(sessions), now_s) {
-        // An older coordinator refuses it in every round, which must neither stop planning nor fill the log.
+        // A failure repeats in every round, which must neither stop planning nor fill the log.
         let outcome = replica.write(command).await;
         tracing::debug!(?outcome, "updating a model");
     }
@@ -209,20 +206,15 @@ async fn admit_own(
     now_s: u64,
 ) -> Result<bool, RaftError> {
     let name = connected.name.clone();
-    let reported = connected.snapshot();
-    // A node's facts come just before its first report.
-    if reported.report.is_none() {
+    let Some(has_battery) = connected.snapshot().facts.has_battery else {
         return Ok(false);
-    }
+    };
 
-    let role = own_node::role(&replica.known(), id, &name, reported.facts.has_battery);
-    if role.is_none() && connected.since.elapsed() < ANNOUNCEMENT_TIMEOUT {
-        return Ok(false);
-    }
     let admission = Command::AdmitNode { id, name, now_s };
-    let reply = match role {
-        Some(MachineRole::Rack) => due_role::admit_as_rack(replica, id, admission).await?,
-        _ => replica.write(admission).await?,
+    let reply = if has_battery {
+        replica.write(admission).await?
+    } else {
+        due_role::admit_as_rack(replica, id, admission).await?
     };
     if let Reply::Refused(why) = reply {
         tracing::warn!(why, lasting = true, "command refused");

@@ -15,6 +15,7 @@ mod error;
 mod leader;
 mod membership;
 mod nodes;
+mod outdated;
 mod ports;
 mod recover;
 mod settings;

@@ -2,10 +2,9 @@
 
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::request::stage::Stage;
 use pomona_common::{EncoderInput, Encoding, Hints, NodeId, Request, Seek, Task, TextPrompt, TextRequest};
-use pomona_wire::{HEADER_BYTES, Message, WireError, decode_body, encode, encode_for};
+use pomona_wire::{HEADER_BYTES, Message, decode_body, encode};
 
 /// Bytes of a frame before its request: the header and the tag.
 const PREFIX_BYTES: usize = HEADER_BYTES + 1;
@@ -20,18 +19,14 @@ pub(crate) fn read(data: &[u8]) {
     assert!(request.hints.boundaries.is_sorted());
     let start = EngineCommand::Start { sequence: 1, request: request.clone() };
     let run = StreamRequest::Run(request);
-    for protocol in [13, 17, 21, 25, PROTOCOL] {
-        pass_on(&run, protocol);
-        pass_on(&start, protocol);
-    }
+    pass_on(&run);
+    pass_on(&start);
 }
 
-/// What was read can be sent to any peer, or is refused; and what is sent is read.
-fn pass_on<M: Message>(message: &M, protocol: u16) {
-    match encode_for(message, protocol) {
-        Ok(frame) => assert!(decode_body::<M>(&frame[4..]).is_ok(), "protocol {protocol}"),
-        Err(error) => assert!(matches!(error, WireError::Refused { .. }) && protocol < PROTOCOL),
-    }
+/// What was read can be sent on, and is read again.
+fn pass_on<M: Message>(message: &M) {
+    let frame = pomona_wire::encode(message).expect("a frame");
+    assert!(decode_body::<M>(&frame[4..]).is_ok());
 }
 
 /// One request for each task.

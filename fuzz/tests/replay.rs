@@ -104,16 +104,15 @@ fn the_corpus_has_every_seed() {
     }
 }
 
-/// The files `released-NN` are the seeds of the first release, byte for byte.
+/// The files `released-NN` are seeds that releases wrote, byte for byte.
 #[test]
-fn states_of_the_first_release_are_read() {
+fn states_of_releases_are_read() {
     let corpus = corpus("stored");
     assert!(corpus.contains_key("released-00"));
     for (name, bytes) in &corpus {
         if name.starts_with("released-") {
             let state = pomona_raft::decode_state(bytes).unwrap();
             let written = pomona_raft::encode_state(&state).unwrap();
-            assert_eq!(written[0], pomona_wire::stored::FIRST_RELEASED, "{name}");
             let added = written[1..].strip_prefix(&bytes[1..]).unwrap();
             assert!(added.iter().all(|byte| *byte == 0), "{name}");
         }
@@ -121,14 +120,17 @@ fn states_of_the_first_release_are_read() {
 }
 
 #[test]
-fn commands_of_the_first_release_are_read() {
+fn commands_of_releases_are_read() {
     let corpus = corpus("command");
-    let mut unread = corpus["released-00"].as_slice();
-    while let Some((length, rest)) = unread.split_first() {
-        let (bytes, rest) = rest.split_at(usize::from(*length));
-        let command: pomona_decide::Command = pomona_wire::stored::decode(bytes).unwrap();
-        assert_eq!(command.since(), pomona_wire::stored::FIRST_RELEASED);
-        assert_eq!(pomona_wire::stored::encode(&command).unwrap()[1..], bytes[1..]);
-        unread = rest;
+    assert!(corpus.contains_key("released-00"));
+    for (name, released) in corpus.iter().filter(|(name, _)| name.starts_with("released-")) {
+        let mut unread = released.as_slice();
+        while let Some((length, rest)) = unread.split_first() {
+            let (bytes, rest) = rest.split_at(usize::from(*length));
+            let command: pomona_decide::Command = pomona_wire::stored::decode(bytes).unwrap();
+            assert_eq!(command.since(), pomona_wire::stored::OLDEST_PEER, "{name}");
+            assert_eq!(pomona_wire::stored::encode(&command).unwrap()[1..], bytes[1..], "{name}");
+            unread = rest;
+        }
     }
 }

@@ -136,6 +136,7 @@ impl SessionContext {
         let outcome = self.greet_and_serve(address, session.clone(), identity, coordinators).await;
         match session.close_code() {
             Some(CloseCode::Revoked) => Err(LinkError::Revoked),
+            _ if session.has_ended_as_outdated() => Err(LinkError::Outdated(address)),
             _ => outcome,
         }
     }
@@ -296,7 +297,6 @@ impl SessionContext {
         // First, because the planner acts on a session's first report.
         send.send(&NodeMessage::Declines(declines)).await?;
         send.send(&NodeMessage::Capacity(Box::new(self.supervisor.capacity()))).await?;
-        send.send(&NodeMessage::EngineProtocol(self.supervisor.engine_protocol())).await?;
         send.send(&NodeMessage::ModelSpeeds(self.supervisor.model_speeds())).await?;
         send.send(&NodeMessage::Facts(Box::new(self.facts(reported, coordinators)))).await?;
         let mut report = (*reported.report).clone();

@@ -51,7 +51,6 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::prefill::RunningPrefill;
-use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, ModelName, NodeId, Request, Slo, SloSet, limits,
 };
@@ -303,11 +302,6 @@ impl Supervisor {
     /// Memory of the engine, as it last reported it.
     pub(crate) fn capacity(&self) -> NodeCapacity {
         self.view.borrow().capacity.clone()
-    }
-
-    /// The engine's version of the protocol. One that is yet to start is taken to be as new as this program.
-    pub(crate) fn engine_protocol(&self) -> u16 {
-        self.view.borrow().protocol.unwrap_or(PROTOCOL)
     }
 
     /// Speeds of the loaded models.

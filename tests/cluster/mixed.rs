@@ -1,4 +1,4 @@
-//! Requests in both directions between today's program and a released one, and their knobs.
+//! Requests in both directions between today's program and a released one.
 
 use std::path::Path;
 
@@ -48,27 +48,4 @@ fn ask_through(coordinator_programs: &Path, node_programs: &Path, released: &Pat
         }
     }
     answers
-}
-
-/// The first change of knobs beside a released node, whose built-in defaults are no operator's choice.
-pub(crate) fn agree_on_knobs(released: &Path) {
-    let [mut coordinator, mut older, mut newer] = [(); 3].map(|()| Machine::empty());
-    for machine in [&mut coordinator, &mut older] {
-        machine.install(released.to_owned());
-    }
-    lead(&mut coordinator);
-    join(&coordinator, &older, "rack", Some(&coordinator.quic()));
-    coordinator.stop();
-    coordinator.install(programs());
-    lead(&mut coordinator);
-    join(&coordinator, &newer, "rack", Some(&coordinator.quic()));
-
-    for node in [&mut older, &mut newer] {
-        node.pull_model();
-        node.start_node("echo");
-    }
-    eventually("both have the model", SOON, || holders(&coordinator, MODEL) == 2);
-
-    coordinator.json(&["knobs", "set", "batch.window_ms=60"]);
-    assert_eq!(coordinator.json(&["knobs", "show"])["knobs"]["batch"]["step_share"], 10);
 }

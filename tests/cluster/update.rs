@@ -1,14 +1,16 @@
-//! A cluster of the released version is updated machine by machine while clients ask: no answer is lost, and what people
-//! stored is there.
+//! A cluster of the last release is updated machine by machine, with that release's own `pomona update`, while clients
+//! ask: no answer is lost, keys can be made after each step, and what people stored is there.
 
-use std::path::{Path, PathBuf};
+use std::env::consts::{ARCH, OS};
+use std::path::Path;
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use pomona_tests::batches::{Client, blobs, input};
+use pomona_tests::batches::{Client, create_key, input};
 use pomona_tests::{
-    MODEL, Machine, StopOnDrop, Streamed, eventually, greedy, installed, programs, try_stream,
+    MODEL, Machine, StopOnDrop, Streamed, eventually, greedy, installed, programs, root, try_stream,
 };
 use serde_json::{Value, json};
 
@@ -18,40 +20,60 @@ use crate::former::{SOON, found, holders, is_whole, join};
 const CLIENTS: usize = 6;
 const TOKENS: u64 = 200;
 const ENGINE: &str = "echo:10";
+/// Packs the `pomona` of the folder $1 as the archive $0. The echo engine needs no `pomona-engine`.
+const PACK: &str = r#"mkdir -p pomona/bin pomona/libexec/pomona && cd pomona/libexec/pomona && cp "$1/pomona" . &&
+    echo '#!/bin/sh' >pomona-engine && chmod +x pomona-engine && cd ../../.. &&
+    ln -s ../libexec/pomona/pomona pomona/bin && tar -cf - pomona | gzip -1 >"$0" &&
+    { sha256sum "$0" || shasum -a 256 "$0"; } >"$0.sha256""#;
 
-/// From the released programs that `cargo xtask test update` has built.
+/// From the released program that `cargo xtask test update` has built.
 pub(crate) fn run(_: Scale) -> Value {
-    let releases = installed("POMONA_TEST_RELEASED");
-    let of_release = |folder: PathBuf| {
-        let commit = folder.file_name().expect("a name").to_string_lossy().into_owned();
-        let mut figures = update_from(&folder);
-        figures["mixed_answers"] = crate::mixed::ask_both_ways(&folder).into();
-        crate::mixed::agree_on_knobs(&folder);
-        if folder.ends_with(crate::mixed_images::RELEASE) {
-            figures["image_answers"] = crate::mixed_images::ask(&folder).into();
-        }
-        if folder.ends_with(crate::mixed_removal::RELEASE) {
-            figures["commands_beside_a_removed_coordinator"] =
-                crate::mixed_removal::return_both_ways(&folder).into();
-        }
-        if folder.ends_with(crate::replaced_model::RELEASE) {
-            crate::replaced_model::returns_after_the_update(&folder);
-        }
-        if !lacks_batches(&folder) {
-            figures["lines_before_the_kill"] = crate::killed_release::finish_its_job(&folder).into();
-        }
-        (commit, figures)
+    let released = installed("POMONA_TEST_RELEASED");
+    let [old, new] = [&released, &programs()].map(|programs| pack(programs));
+    let install = |machine: &mut Machine| {
+        let mut script = Command::new("sh");
+        script
+            .arg(root().join("install.sh"))
+            .arg("--from")
+            .arg(old.path())
+            .arg("--prefix")
+            .arg(machine.path("usr"));
+        assert!(script.status().expect("sh").success());
+        machine.install(machine.path("usr/bin"));
     };
-    std::env::split_paths(&releases).map(of_release).collect()
+    let update = |machine: &mut Machine| {
+        let package = new.path().to_str().expect("a path");
+        let (ok, out, errors) = machine.pomona(&["update", package, "--yes"]);
+        assert!(ok, "{out}{errors}");
+    };
+
+    let mut figures = one_after_the_other(&install, &update);
+    figures["mixed_answers"] = crate::mixed::ask_both_ways(&released).into();
+    figures
 }
 
 /// The same without another version: every machine restarts in turn.
 pub(crate) fn rolling_restart(_: Scale) -> Value {
-    update_from(&programs())
+    one_after_the_other(&|_| {}, &Machine::stop)
 }
 
-fn update_from(released: &Path) -> Value {
-    let (mut coordinators, mut nodes) = start_released(released);
+fn pack(programs: &Path) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut script = Command::new("sh");
+    script.args(["-c", PACK, &format!("pomona-{OS}-{ARCH}.tar.gz")]).arg(programs).current_dir(&folder);
+    assert!(script.status().expect("sh").success());
+    folder
+}
+
+/// `install` prepares each machine, and `update` leaves it stopped with today's programs.
+fn one_after_the_other(install: &dyn Fn(&mut Machine), update: &dyn Fn(&mut Machine)) -> Value {
+    let (mut coordinators, mut nodes) = start_cluster(install);
+    let update = |machine: &mut Machine, start: fn(&mut Machine)| {
+        let began = Instant::now();
+        update(machine);
+        start(machine);
+        began.elapsed().as_secs_f64()
+    };
     let key = coordinators[0].json(&["key", "create", "kept"]);
     assert!(coordinators[0].pomona(&["knobs", "set", "batch.window_ms=60"]).0);
 
@@ -74,18 +96,13 @@ fn update_from(released: &Path) -> Value {
             for machine in &coordinators {
                 eventually("the coordinators are whole", SOON, || is_whole(machine, 3));
             }
-            if nth < 2 && lacks_stop(released) {
-                refuses_multi_use_tokens(&coordinators[nth]);
-                refuses_stop(&coordinators, nth);
-            }
-            if nth < 2 && lacks_batches(released) {
-                refuses_batches(&coordinators[nth]);
-            }
+            makes_keys(&coordinators, pauses.len());
         }
         eventually("the rack is at work", SOON, || rack_works(&coordinators[0]));
         for node in &mut nodes[1..] {
             pauses.push(update(node, |machine| machine.start_node(ENGINE)));
             eventually("it is back", SOON, || holders(&coordinators[0], MODEL) == 3);
+            makes_keys(&coordinators, pauses.len());
         }
     });
     let (_, shown, _) = coordinators[0].pomona(&["nodes"]);
@@ -93,10 +110,7 @@ fn update_from(released: &Path) -> Value {
     let has_other_number = version_of(&nodes[0]) != version_of(&coordinators[0]);
     assert_eq!(shown.contains("runs another version"), has_other_number, "{shown}");
     // None has to move if all end while their machines drain.
-    let log = nodes[0].log();
-    // The first text is that of the released programs.
-    let moved = log.matches("answer goes on elsewhere").count()
-        + log.matches("request continues on another target").count();
+    let moved = nodes[0].log().matches("request continues on another target").count();
     // The last machine has clients of its own: it is updated while they rest.
     pauses.push(update(&mut nodes[0], |machine| machine.start_node(ENGINE)));
     eventually("it answers", SOON, || ask(entry, 0).is_ok());
@@ -123,28 +137,17 @@ fn version_of(machine: &Machine) -> String {
     version
 }
 
-fn lacks_stop(released: &Path) -> bool {
-    lacks_batches(released) || released.ends_with("9e36af6a")
-}
-
-fn lacks_batches(released: &Path) -> bool {
-    ["c3a581d", "4c73439"].iter().any(|commit| released.ends_with(commit))
-}
-
-/// At an updated coordinator, while another one is not.
-fn refuses_multi_use_tokens(coordinator: &Machine) {
-    let (ok, _, errors) = coordinator.pomona(&["token", "create", "--uses", "2"]);
-    assert!(!ok && errors.contains("older"), "{errors}");
-}
-
-/// At the updated coordinator `nth`, while another one is not.
-fn refuses_stop(coordinators: &[Machine], nth: usize) {
-    let (ok, _, errors) = coordinators[nth].pomona(&["stop", MODEL, "--all"]);
-    assert!(!ok && errors.contains("older program"), "{errors}");
-    for machine in coordinators {
-        eventually("the coordinators stay whole", SOON, || is_whole(machine, 3));
+/// Each coordinator makes a key, whichever version it and the leader run, and none sees a difference in their states.
+fn makes_keys(coordinators: &[Machine], step: usize) {
+    for (nth, machine) in coordinators.iter().enumerate() {
+        let name = format!("step-{step}-at-{nth}");
+        create_key(machine, &name, &[]);
+        eventually("all have the key", SOON, || {
+            coordinators.iter().all(|other| other.keys().contains(&name))
+        });
+        let listed = machine.json(&["status"])["coordinators"].take();
+        assert!(listed.as_array().expect("a list").iter().all(|one| one["differs_in"].is_null()), "{listed}");
     }
-    eventually("the model stays loaded", SOON, || holders(&coordinators[0], MODEL) == 3);
 }
 
 fn stops_until_a_request(coordinator: &Machine, entry: u16) {
@@ -152,21 +155,6 @@ fn stops_until_a_request(coordinator: &Machine, entry: u16) {
     eventually("the model is unloaded", SOON, || holders(coordinator, MODEL) == 0);
     let answer = ask(entry, 1).expect("an answer");
     assert!(answer.done && answer.error.is_none(), "{:?}", answer.error);
-}
-
-/// At an updated coordinator, while another one is not.
-fn refuses_batches(coordinator: &Machine) {
-    let client = Client { port: coordinator.coordinator, key: "none" };
-    client.wait_ready();
-    let messages = json!({ "requests": [{ "custom_id": "a", "params": greedy("Hi", 2) }] });
-    for (status, answer) in [
-        client.try_upload(input([greedy("Hi", 2)]).as_bytes()),
-        client.call("POST", "/v1/messages/batches", &messages),
-    ] {
-        let message = answer["error"]["message"].as_str().unwrap_or_default();
-        assert!(status == 501 && message.contains("older program"), "{status}: {answer}");
-    }
-    assert!(blobs(coordinator).is_empty());
 }
 
 fn runs_a_batch(node: &Machine, key: &Value) {
@@ -182,12 +170,11 @@ fn rack_works(coordinator: &Machine) -> bool {
     })
 }
 
-/// Starts coordinators and nodes with the released programs.
-fn start_released(released: &Path) -> ([Machine; 3], [Machine; 3]) {
+fn start_cluster(install: &dyn Fn(&mut Machine)) -> ([Machine; 3], [Machine; 3]) {
     let mut coordinators = [(); 3].map(|()| Machine::empty());
     let mut nodes = [(); 3].map(|()| Machine::empty());
     for machine in coordinators.iter_mut().chain(&mut nodes) {
-        machine.install(released.to_owned());
+        install(machine);
     }
     found(&mut coordinators, |first| vec!["--coordinator".into(), first.quic()]);
     for (node, role) in nodes.iter_mut().zip(["laptop", "rack", "rack"]) {
@@ -196,22 +183,7 @@ fn start_released(released: &Path) -> ([Machine; 3], [Machine; 3]) {
         node.start_node(ENGINE);
     }
     eventually("all have the model", SOON, || holders(&coordinators[0], MODEL) == 3);
-    if lacks_batches(released) {
-        updated_node_refuses_batches(&coordinators[0], released);
-    }
     (coordinators, nodes)
-}
-
-fn updated_node_refuses_batches(coordinator: &Machine, released: &Path) {
-    let mut node = Machine::empty();
-    node.install(released.to_owned());
-    join(coordinator, &node, "laptop", Some(&coordinator.quic()));
-    node.install(programs());
-    node.start_node("none");
-    let client = Client { port: node.node, key: "none" };
-    eventually("it names the old coordinators", SOON, || {
-        client.try_upload(b"{}").1["error"]["code"] == "coordinator_too_old"
-    });
 }
 
 /// Asserts that every answer is complete, and equal to its client's first one.
@@ -224,15 +196,6 @@ fn assert_complete_and_repeatable(answers: &[(usize, Result<Streamed, String>)])
         let first = first.and_then(|(_, first)| first.as_ref().ok());
         assert_eq!(Some(&answer.text), first.map(|first| &first.text), "client {client}");
     }
-}
-
-/// Stops a machine, and starts it with the programs of today. Gives the seconds between.
-fn update(machine: &mut Machine, start: impl FnOnce(&mut Machine)) -> f64 {
-    let began = Instant::now();
-    machine.stop();
-    machine.install(programs());
-    start(machine);
-    began.elapsed().as_secs_f64()
 }
 
 fn ask(entry: u16, client: usize) -> Result<Streamed, String> {
@@ -258,7 +221,4 @@ fn keeps_what_was_stored(coordinators: &[Machine], key: &Value) {
     let authorization = format!("Bearer {}", key["key"].as_str().expect("a key"));
     let answer = pomona_tests::agent().get(url).header("authorization", authorization).call();
     assert_eq!(answer.expect("an answer").status(), 200);
-    // What only the new version knows is open to all of them.
-    let (ok, _, errors) = coordinators[2].pomona(&["model", "alias", "gpt-*", MODEL]);
-    assert!(ok, "{errors}");
 }

@@ -61,10 +61,9 @@ fn forwarded_address_outlasts_the_clusters_list_and_a_restart() {
     fs::remove_file(hosted.path(GIVEN)).unwrap();
     fs::write(hosted.path(STORED), format!("{forwarded}\n{}", first.quic())).unwrap();
     hosted.start_node("echo");
-    eventually("the address stays where a released version reads it", SOON, || {
-        fs::read_to_string(hosted.path(STORED)).unwrap() == format!("{}\n{forwarded}", first.quic())
+    eventually("the address counts as given", SOON, || {
+        fs::read_to_string(hosted.path(GIVEN)).is_ok_and(|given| given == forwarded)
     });
-    assert_eq!(fs::read_to_string(hosted.path(GIVEN)).unwrap(), forwarded);
 }
 
 #[test]

@@ -14,7 +14,7 @@ const ECHO: &str = "echo:1";
 /// The shortest command that begins like this in the fenced blocks of the manual.
 fn documented(beginning: &str) -> String {
     let lines = manual::commands(&root());
-    let commands = lines.iter().map(|line| line.strip_prefix("target/release/").unwrap_or(line));
+    let commands = lines.iter().map(|line| line.strip_prefix("target/bin/").unwrap_or(line));
     let found = commands.filter(|command| command.starts_with(beginning)).min_by_key(|command| command.len());
     found.unwrap_or_else(|| panic!("the manual has no command `{beginning}`")).to_owned()
 }
@@ -205,7 +205,7 @@ fn hot_laptop_offloads_batch_and_why_explains_it() {
     draw(12);
     laptop.set("POMONA_PROBE_SCRIPT", readings.to_str().unwrap());
     let create = filled(
-        &documented("pomona token create --role rack --name"),
+        &documented("pomona token create --role rack --name mini"),
         &[("--role rack", "--role laptop"), ("mini-7", "laptop-3")],
     );
     join(&coordinator, &coordinator, &mut laptop, &create);
@@ -223,7 +223,7 @@ fn hot_laptop_offloads_batch_and_why_explains_it() {
     let gates = enter(&laptop, &documented("pomona gates"));
     assert!(gates.contains("All gates are clear"), "{gates}");
     // The echo engine would fill the context, and on a busy machine faster than the command can read.
-    let answer = enter(&laptop, &format!("{} --max-tokens 8", documented("pomona chat")));
+    let answer = enter(&laptop, &format!("{} --max-tokens 8", documented("pomona chat \"")));
     assert!(!answer.trim().is_empty());
 
     let why = documented("pomona why");

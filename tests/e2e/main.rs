@@ -77,6 +77,7 @@ mod pulls;
 mod qwen3_reranker;
 mod qwen4;
 mod real_models;
+mod refused;
 mod released_state;
 mod remedies;
 mod rendezvous;

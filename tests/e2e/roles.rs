@@ -231,8 +231,11 @@ async fn admin_streams(member: &Member) {
         ("/admin/v1/status/../keys", 404),
         ("/admin/v1/status HTTP/1.1", 400),
     ] {
-        let query = StreamRequest::AdminQuery(path.into());
-        let response = talk.session.call(&query, 1 << 20).await.unwrap();
-        assert_eq!(u16::from_be_bytes([response[0], response[1]]), status, "{path}");
+        let (mut send, mut receive) = talk.session.open().await.unwrap();
+        send.send(&StreamRequest::Admin(Box::new(AdminCall::get(path.into())))).await.unwrap();
+        assert_eq!(receive.expect::<AdminFrame>(SOON).await.unwrap(), AdminFrame::Ready);
+        send.send(&AdminFrame::Proceed).await.unwrap();
+        let head = receive.expect::<AdminFrame>(SOON).await.unwrap();
+        assert!(matches!(head, AdminFrame::Head { status: got, .. } if got == status), "{path}: {head:?}");
     }
 }

@@ -16,14 +16,6 @@ pub(crate) fn calm_sensors(command: &mut Command, configuration: &Path) {
     }
 }
 
-/// Released versions ignore a script with a key that they do not know, so they get one with their own keys.
-pub(crate) fn adapt_sensors_to_release(command: &mut Command, programs: &Path) {
-    let releases = std::env::var_os("POMONA_TEST_RELEASED").unwrap_or_default();
-    if std::env::split_paths(&releases).any(|release| release == programs) {
-        sensors::configure(command, &root().join("tests/released_readings.json"));
-    }
-}
-
 /// A configuration for a first machine that is to be a laptop, whatever runs the tests.
 pub fn with_battery(configuration: &str) -> String {
     let script = root().join("tests/laptop_readings.json");

@@ -317,10 +317,7 @@ impl Machine {
         let state = PathBuf::from(state.expect("a state folder"));
         self.spawn(command, engine);
 
-        // The oldest releases publish no process id.
-        if self.programs == programs() {
-            processes::await_start(self.running.as_mut().expect("something runs"), &state, parts);
-        }
+        processes::await_start(self.running.as_mut().expect("something runs"), &state, parts);
     }
 
     fn spawn(&mut self, mut command: Command, engine: &str) {
@@ -413,7 +410,6 @@ impl Machine {
         let mut command = self.program(&self.programs.join("pomona").to_string_lossy());
         let listens = if self.namespace.is_some() { "0.0.0.0" } else { "127.0.0.1" };
         host::calm_sensors(&mut command, &self.configuration());
-        host::adapt_sensors_to_release(&mut command, &self.programs);
         if self.configuration().exists() {
             command.arg("--config").arg(self.configuration());
         }

@@ -295,8 +295,7 @@ fn no_todo_markers_remain() {
 fn every_variable_that_is_read_is_documented() {
     let pages = ["docs/reference/configuration.md", "docs/development/tests.md"];
     let text = pages.map(|page| fs::read_to_string(root().join(page)).unwrap()).concat();
-    // `POMONA_ENGINE_TRY` is accepted for the sake of old services, and has no effect.
-    for name in pomona_cluster_config::variable_names().filter(|name| *name != "POMONA_ENGINE_TRY") {
+    for name in pomona_cluster_config::variable_names() {
         assert!(text.contains(&format!("`{name}`")), "{name} is in none of {pages:?}");
     }
 }

@@ -3,12 +3,14 @@
 use std::net::SocketAddr;
 
 use pomona_common::limits::COORDINATOR_ROUND_TRIP_MS;
+use pomona_common::protocol::join::UPDATE_REMEDY;
 use pomona_common::{MachineRole, ModelName};
 
 use super::Severity::{Bad, Warn};
 use super::replicas::{QUIET_BEHIND_S, differing_replicas, nodes_ahead, own_duplicate, waiting_coordinators};
 use super::{FillingStorage, Item};
 use crate::coordinators::{CoordinatorStatus, has_quorum};
+use crate::node_state::TOO_OLD;
 use crate::placement::LastCopy;
 use crate::readiness::{UnavailableModel, has_failed};
 use crate::shell_word;
@@ -112,7 +114,7 @@ pub fn busiest_caller(status: &Status) -> Option<Item> {
     Some(Item::new(Warn, problem, remedy))
 }
 
-/// The removed coordinators that still run. Those of an older version go on admitting revoked keys.
+/// The removed coordinators that still run.
 pub fn removed_but_running(status: &Status) -> Vec<Item> {
     let item = |(number, address): (&u64, &SocketAddr)| {
         Item::new(
@@ -196,11 +198,18 @@ pub fn distant_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
     coordinators.iter().filter_map(item).collect()
 }
 
-/// The voters that the answering coordinator does not reach.
+/// The coordinators that are refused for their versions, and the voters that the answering one does not reach.
 pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
     let (severity, effect) =
         if has_quorum(coordinators) { (Warn, "") } else { (Bad, ", so there is no quorum") };
-    let item = |CoordinatorStatus { number, name, clock_differs, .. }: &CoordinatorStatus| {
+    let item = |CoordinatorStatus { number, name, clock_differs, refused, .. }: &CoordinatorStatus| {
+        if *refused {
+            return Item::new(
+                severity,
+                format!("coordinator {number} ({name}) is refused, as {TOO_OLD}{effect}"),
+                UPDATE_REMEDY,
+            );
+        }
         let remedy = if *clock_differs {
             "it runs, and connects once the wrong clock is set".to_owned()
         } else {
@@ -208,7 +217,7 @@ pub fn missing_coordinators(coordinators: &[CoordinatorStatus]) -> Vec<Item> {
         };
         Item::new(severity, format!("coordinator {number} ({name}) is unreachable{effect}"), remedy)
     };
-    let missing = coordinators.iter().filter(|one| one.votes && !one.this && !one.connected);
+    let missing = coordinators.iter().filter(|one| one.refused || (one.votes && !one.this && !one.connected));
     missing.map(item).collect()
 }
 

@@ -88,6 +88,7 @@ fn of_named_state(node: &NodeStatus) -> Option<Item> {
             let severity = if is_missed || kind == NodeState::Crashing { Bad } else { Warn };
             Some(Item::new(severity, problem, remedy?))
         }
+        NodeState::Away if node.refused => Some(Item::new(Warn, problem, remedy?)),
         NodeState::Degraded => Some(Item::new(Warn, problem, format!("see `pomona logs` on {name}"))),
         NodeState::Stalled => {
             let stalled = node.stalled.as_ref().filter(|stalled| !stalled.is_moving())?;

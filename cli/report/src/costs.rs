@@ -61,13 +61,11 @@ fn rental_start_s(summary: &Summary, machine: &Machine, minimum: f64) -> Option<
 
 /// Says which hours the rent counts; `None` without a rented machine.
 pub(crate) fn rent_note(summary: &Summary, prices: &PriceList) -> Option<String> {
-    let first = rented(summary).next()?;
+    rented(summary).next()?;
     let lacks_minimum = |machine: &Machine| prices.get(Item::MinimumHours, &machine.totals.name).is_none();
 
     let minimum = if rented(summary).any(lacks_minimum) {
         "A provider may bill more: list its minimum as minimum_hours."
-    } else if first.joined_s.is_none() {
-        "The coordinator is too old to apply minimum_hours: update it."
     } else {
         "The minimum_hours count at least, in the month of joining."
     };

@@ -1,6 +1,6 @@
 //! The monthly report: what was used, and what it cost.
 
-use pomona_ledger::{Machine, NO_KEY, Summary, Totals, UNKNOWN};
+use pomona_ledger::{Machine, Summary, Totals, UNKNOWN};
 
 use crate::costs::{
     Bill, billed_hours, cloud_cost, cost_elsewhere, energy_cost, hours, kwh, rent, rent_note, rented,
@@ -27,7 +27,7 @@ pub fn report(summary: &Summary, prices: &PriceList, assumptions: &Assumptions) 
     let machines: Vec<Totals> = summary.machines.iter().map(|machine| machine.totals.clone()).collect();
     let usage = |name, rows: &[Totals]| Table::new(name, rows.iter().map(|totals| usage_row(totals, prices)));
     let bill = Bill::of(summary, prices);
-    let senders = senders(summary);
+    let senders = summary.senders.clone();
     let mut tables = vec![
         bill.table(),
         usage("total", std::slice::from_ref(&summary.total)),
@@ -107,16 +107,6 @@ fn usage_row(totals: &Totals, prices: &PriceList) -> Row {
         ("cloud_cost", number(cloud_cost(totals), 2)),
         ("cost_elsewhere", number(cost_elsewhere(totals, prices), 2)),
     ]
-}
-
-/// An older coordinator names no senders, so all its requests without a key are of an unknown one.
-fn senders(summary: &Summary) -> Vec<Totals> {
-    match summary.keys.iter().find(|totals| totals.name == NO_KEY) {
-        Some(keyless) if summary.senders.is_empty() => {
-            vec![Totals { name: UNKNOWN.into(), ..keyless.clone() }]
-        }
-        _ => summary.senders.clone(),
-    }
 }
 
 fn sender_row(totals: &Totals, prices: &PriceList) -> Row {

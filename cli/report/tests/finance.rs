@@ -182,11 +182,9 @@ fn rented_utilisation_is_capped_at_100_percent() {
 }
 
 #[test]
-fn senders_have_joules_and_costs_also_from_an_older_coordinator() {
+fn senders_have_joules_and_costs() {
     let prices = PriceList::parse("item,name,price\nenergy,,0.3").unwrap();
-    let mut sent = json!(summary());
-    sent.as_object_mut().unwrap().remove("senders").unwrap();
-    let summary = serde_json::from_value(sent).unwrap();
+    let summary = summary();
     let report = pomona_report::finance::report(&summary, &prices, &ASSUMPTIONS).json();
     let row =
         ["name", "requests", "joules", "energy_cost", "cloud_cost"].map(|name| &report["senders"][0][name]);

@@ -77,7 +77,7 @@ pub(crate) fn reply<Q: Serialize, R: DeserializeOwned, const N: usize>(
     parameters: [&dyn Display; N],
     body: &Q,
 ) -> anyhow::Result<Reply<R>> {
-    // An empty path segment matches no route, as if the coordinator were too old.
+    // An empty path segment would give the error of an unknown route.
     let mut in_path = parameters.iter().take(endpoint.route.path.matches('{').count());
     anyhow::ensure!(
         in_path.all(|name| !name.to_string().is_empty()),
@@ -103,7 +103,7 @@ pub(crate) fn events<Q: Serialize, E: DeserializeOwned, B, const N: usize>(
     run(config, async |client| client.follow(endpoint, parameters, body, each).await)
 }
 
-/// Asks this machine's node about itself; `None` if it is frozen, revoked or of a version before 0.4.0.
+/// Asks this machine's node about itself; `None` if it is frozen or revoked.
 pub(crate) fn own_status(config: &Config) -> Option<Reply<Status>> {
     let client = Client::new(Machine::of(config).admin_socket(), user(config));
     BlockingClient::new(client).ok()?.run(async |client| {

@@ -88,7 +88,7 @@ struct ModelList {
 #[derive(Deserialize)]
 struct ListedModel {
     id: String,
-    /// Absent for adopted models, and at older endpoints.
+    /// Absent for adopted models.
     task: Option<ModelTask>,
 }
 
@@ -121,7 +121,7 @@ impl Endpoint {
         Self::of_part(config, Machine::of(config).part_for_tools())
     }
 
-    /// As [`Self::for_tools`]. Without a key that only the node needs, a chat goes to the coordinator, as up to 0.6.0.
+    /// As [`Self::for_tools`]. Without a key that only the node needs, a chat goes to the coordinator.
     pub(crate) fn for_chat(config: &Config) -> Self {
         // The configured address may lead to a coordinator that this state folder does not know, as a tunnel does.
         if !Part::ALL.into_iter().any(|part| Machine::of(config).runs(part)) {

@@ -100,6 +100,7 @@ fn row(coordinator: &CoordinatorStatus) -> Vec<String> {
         (false, true) if coordinator.retired == Some(true) => "retired",
         (false, true) if coordinator.waits => "waiting",
         (false, true) => "up",
+        (false, false) if coordinator.refused => "refused",
         (false, false) => "unreachable",
     };
     vec![
@@ -120,7 +121,8 @@ fn remove(config: &Config, number: u64, is_move: bool) -> anyhow::Result<()> {
     }
     job_losses::report(&removal);
     if is_move || handover.is_some() {
-        for line in handover::lines(&running_config(config, Part::Coordinator), handover.as_ref()) {
+        for line in handover::lines(&running_config(config, Part::Coordinator), &handover.unwrap_or_default())
+        {
             tables::say(&line);
         }
     }

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
+use pomona_admin::PING;
 use pomona_admin::dials::{self as api, Dial};
-use pomona_admin::{ErrorCode, PING};
 use pomona_cluster_config::Config;
 use pomona_common::{HostPort, NodeRefusal};
 use pomona_link::dial_back::DEFAULT_PORT;
@@ -44,28 +44,17 @@ pub(crate) fn join_option(address: &HostPort) -> String {
 /// Lets coordinators dial the machine that will join with a token, and later its node.
 pub(crate) fn for_token(config: &Config, token_id: &dyn Display, address: &HostPort) -> anyhow::Result<()> {
     let address = Some(address.clone());
-    admin::call(config, &api::DIAL_TOKEN, [token_id], &Dial { address })
-        .map(drop)
-        .map_err(explain_unknown_route)
+    admin::call(config, &api::DIAL_TOKEN, [token_id], &Dial { address }).map(drop)
 }
 
 pub(crate) fn for_node(config: &Config, node: &str, address: Option<HostPort>) -> anyhow::Result<()> {
     let dial = Dial { address };
-    admin::call(config, &api::DIAL_NODE, [&node], &dial).map_err(explain_unknown_route)?;
+    admin::call(config, &api::DIAL_NODE, [&node], &dial)?;
     tables::say(&match dial.address {
         Some(address) => format!("Coordinators dial {node} at {address} (UDP) while it is not connected."),
         None => format!("Coordinators no longer dial {node}."),
     });
     Ok(())
-}
-
-fn explain_unknown_route(error: anyhow::Error) -> anyhow::Error {
-    match admin::code(&error) {
-        Some(ErrorCode::UnknownRoute) => {
-            anyhow!("the coordinator is too old to dial a machine: update every coordinator first")
-        }
-        _ => error,
-    }
 }
 
 /// Joins through a coordinator that dials this machine at `listen`.

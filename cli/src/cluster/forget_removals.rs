@@ -10,7 +10,7 @@ use crate::host::part::Part;
 use crate::host::settings::Settings;
 use crate::terminal::format::some_of;
 
-/// A node writes its new list within a second. Nodes before 0.8.0 may write none.
+/// A node writes its new list within a second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -5,16 +5,8 @@ use std::collections::BTreeMap;
 use pomona_admin::coordinators::Handover;
 use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
 
-const OLDER: &str = "this coordinator is an older version";
-
-/// `config` is that of the running coordinator. Without `handover`, it runs 0.4.0 or older.
-pub(super) fn lines(config: &Config, handover: Option<&Handover>) -> Vec<String> {
-    let older = Handover {
-        url_problem: (!config.coordinator_http.ip().is_loopback()).then(|| OLDER.to_owned()),
-        operator_problem: Some(OLDER.to_owned()),
-        ..Handover::default()
-    };
-    let handover = handover.unwrap_or(&older);
+/// `config` is that of the running coordinator.
+pub(super) fn lines(config: &Config, handover: &Handover) -> Vec<String> {
     let tls = config.tls.source_of(HttpEndpoint::Coordinator);
     let mut lines = Vec::new();
     if let Some(url) = &handover.url {
@@ -70,21 +62,28 @@ fn settings_of_coordinator(config: &Config) -> Vec<&'static str> {
 mod tests {
     use super::*;
 
-    fn said(file: &str, handover: Option<&Handover>) -> String {
+    fn said(file: &str, handover: &Handover) -> String {
         lines(&Config::load(file, &BTreeMap::new()).unwrap(), handover).join("\n")
     }
 
     #[test]
     fn whatever_is_not_carried_is_named() {
-        assert_eq!(said("", Some(&Handover::default())), "");
+        assert_eq!(said("", &Handover::default()), "");
         let open = "http.coordinator = '0.0.0.0:1'\n";
-        assert!(said(open, None).contains("`pomona listen --http` on"));
-        assert!(said("", None).starts_with("This machine no longer operates"));
+        let why = Some("no quorum".to_owned());
+        assert!(
+            said(open, &Handover { url_problem: why.clone(), ..Handover::default() })
+                .contains("`pomona listen --http` on")
+        );
+        assert!(
+            said("", &Handover { operator_problem: why, ..Handover::default() })
+                .starts_with("This machine no longer operates")
+        );
         let secured =
             format!("{open}tls = {{ certificate = '/a', key = '/b' }}\nsecurity.approve = 'manual'");
         let refused =
             Handover { url_problem: Some("mini: the port is taken".to_owned()), ..Handover::default() };
-        let text = said(&secured, Some(&refused));
+        let text = said(&secured, &refused);
         for part in [
             "(mini: the port is taken): run `pomona listen --http --tls`",
             "tls.certificate, tls.key, security.approve.",

@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use pomona_admin::placement::{self as api, LastCopy, NodeHoldings};
-use pomona_admin::{ErrorCode, shell_word};
+use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
 use pomona_common::{MachineRole, ModelName};
 use pomona_decide::planner::copy_duration_s;
 
 use crate::client::admin;
-use crate::client::nodes::find_node;
 use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
@@ -23,31 +22,8 @@ const UNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 const COPY_SILENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a node holds. The flag is false for coordinators before 0.3.0, which do not know last copies.
-pub(crate) fn holdings(config: &Config, node: &str) -> anyhow::Result<(NodeHoldings, bool)> {
-    match admin::call(config, &api::HOLDINGS, [&node], &()) {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {
-            Ok((holdings_in_status(config, node)?, false))
-        }
-        holdings => Ok((holdings?, true)),
-    }
-}
-
-fn holdings_in_status(config: &Config, text: &str) -> anyhow::Result<NodeHoldings> {
-    let nodes = admin::status(config)?.nodes;
-    let node = find_node(&nodes, text)?;
-    let planned = node.target.iter().flat_map(|target| target.models.keys());
-    let loaded = node.engine().into_iter().flat_map(|engine| engine.models.keys());
-    let mut models: Vec<_> = planned.chain(loaded).cloned().collect();
-    models.sort();
-    models.dedup();
-    Ok(NodeHoldings {
-        node: node.id,
-        name: node.name.clone(),
-        connected: node.connected,
-        models,
-        last_copies: Vec::new(),
-    })
+pub(crate) fn holdings(config: &Config, node: &str) -> anyhow::Result<NodeHoldings> {
+    admin::call(config, &api::HOLDINGS, [&node], &())
 }
 
 /// Names the models that would be lost with a node and, if `ask`, asks `question`. Fails unless the answer is yes.
@@ -57,11 +33,9 @@ pub(crate) fn confirm_loss(
     question: &str,
     ask: bool,
 ) -> anyhow::Result<Vec<LastCopy>> {
-    let (holdings, knows_copies) = holdings(config, node)?;
+    let holdings = holdings(config, node)?;
     let name = &holdings.name;
-    if !knows_copies {
-        tables::inform(&format!("The coordinator is too old to tell whether a model is only on {name}."));
-    } else if !holdings.connected {
+    if !holdings.connected {
         tables::inform(&format!("{name} is not connected: it may store the last copy of further models."));
     }
     for copy in &holdings.last_copies {
@@ -113,7 +87,7 @@ pub(crate) fn wait_until_empty(
     let began = Instant::now();
     let mut wait = DrainWait::new(within);
     loop {
-        let mut held = holdings(config, node)?.0;
+        let mut held = holdings(config, node)?;
         let skipped = if_blocked.skip(&mut held);
         if wait.is_over(&held, began.elapsed())? {
             for copy in skipped {

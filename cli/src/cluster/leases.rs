@@ -32,14 +32,14 @@ pub(crate) fn set(
     yes: bool,
 ) -> anyhow::Result<()> {
     let terms = terms(hours, drain_minutes);
-    let copies = holdings(config, node)?.0.last_copies;
+    let copies = holdings(config, node)?.last_copies;
     let bytes = copies.iter().map(|copy| copy.bytes).fold(0, u64::saturating_add);
     let has_time = terms.leave_time_to_copy(bytes);
     let at_risk: Vec<_> = copies.iter().filter(|copy| !has_time || copy.blocked.is_some()).collect();
     for copy in &at_risk {
         tables::inform(&format!("May be lost when the lease ends: {copy}."));
     }
-    // Scripts written for versions before 0.3.0 have no `--yes`.
+    // A script has no terminal to answer in, and needs no `--yes`.
     let asks = !has_time && !at_risk.is_empty() && !yes && std::io::stdin().is_terminal();
     if asks {
         require_yes("The lease may end before they are copied. Set it anyway? [y/N] ")?;

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use pomona_admin::membership::{self as api, CreatedToken, NodeChange, Token, TokenRequest};
 use pomona_admin::shell_word;
 use pomona_admin::status::TeamEndpoint;
@@ -88,11 +88,7 @@ fn create(
     dial: Option<&HostPort>,
     json: bool,
 ) -> anyhow::Result<()> {
-    if request.operator.is_some() {
-        // A coordinator before 0.3.0 would only complain of an unknown field; this call says that it is too old.
-        call(config, &pomona_admin::operators::LIST, [], &())?;
-    }
-    let created = reply(config, &api::CREATE_TOKEN, [], request).map_err(explain_unknown_uses)?;
+    let created = reply(config, &api::CREATE_TOKEN, [], request)?;
     let (mut token, mut shown) = (created.value, created.json);
     let id = token.details.id;
     let revoke = |_: &anyhow::Error| drop(call(config, &api::REVOKE_TOKEN, [&id], &()));
@@ -110,15 +106,6 @@ fn create(
     }
     network_check::warn(config);
     Ok(())
-}
-
-/// A coordinator before 0.4.0 refuses the field, in the words of its JSON parser.
-fn explain_unknown_uses(error: anyhow::Error) -> anyhow::Error {
-    if error.to_string().contains("unknown field `uses`") {
-        anyhow!("the coordinator is too old for --uses: update it, or create one token for each machine")
-    } else {
-        error
-    }
 }
 
 fn agrees_to_listen(config: &Config, json: bool) -> bool {
@@ -205,7 +192,7 @@ pub(crate) fn approve(config: &Config, node: &str, yes: bool) -> anyhow::Result<
 
 pub(crate) fn revoke(config: &Config, node: &str, yes: bool) -> anyhow::Result<()> {
     let question = format!("Remove {node} from the cluster for good? [y/N] ");
-    // Scripts written for version 0.1.0 have no `--yes`.
+    // A script has no terminal to answer in, and needs no `--yes`.
     let asks = !yes && is_interactive();
     if asks {
         job_losses::announce_of_node(config, node);

@@ -103,15 +103,12 @@ pub(crate) fn drain(
     within_s: u64,
     wait: Option<IfBlocked>,
 ) -> anyhow::Result<()> {
-    let (holdings, knows_copies) = last_copies::holdings(config, node)?;
+    let holdings = last_copies::holdings(config, node)?;
     let name = &holdings.name;
     admin::call(config, &SET_AVAILABILITY, [&node], &AvailabilityChange::Draining { within_s })?;
     for copy in &holdings.last_copies {
         let label = if copy.blocked.is_some() { "At risk" } else { "Copied first" };
         tables::say(&format!("{label}: {copy}."));
-    }
-    if !knows_copies {
-        tables::inform(&format!("The coordinator is too old to copy models that are only on {name}."));
     }
     if let Some(if_blocked) = wait {
         last_copies::wait_until_empty(config, node, Duration::from_secs(within_s), if_blocked)?;

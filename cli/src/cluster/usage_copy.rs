@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use pomona_admin::ErrorCode;
 use pomona_admin::coordinators::COPY_USAGE;
 use pomona_cluster_config::Config;
 use pomona_report::document::grouped;
@@ -18,12 +17,7 @@ pub(super) fn wait(config: &Config, number: u64) -> anyhow::Result<Option<String
     let mut copied = 0;
     let mut last_progress = Instant::now();
     let problem = loop {
-        let step = match admin::call(config, &COPY_USAGE, [&number], &()) {
-            Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {
-                break "the coordinator that answers runs an older version".to_owned();
-            }
-            step => step?,
-        };
+        let step = admin::call(config, &COPY_USAGE, [&number], &())?;
         if let Some(problem) = step.problem {
             break problem;
         }

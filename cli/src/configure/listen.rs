@@ -99,10 +99,6 @@ fn of_other_coordinators(team: Option<&TeamEndpoint>) -> Vec<String> {
 /// Changes the running coordinator and returns the address to dial, or else stores the change for its next start.
 fn change(config: &Config, request: ListenRequest) -> anyhow::Result<Option<SocketAddr>> {
     let machine = Machine::of(config);
-    let running = machine.running(Part::Coordinator);
-    if request.tls.is_some() && running.is_some_and(|settings| settings.text.is_none()) {
-        bail!("the running coordinator is an older version, which cannot switch TLS: restart it first");
-    }
     // Only a running coordinator knows whether /v1 has a key.
     let needs_keys = matches!(request.listener, Listener::Http) && request.network;
     let only_drops_tls = request.tls == Some(false) && !config.coordinator_http.ip().is_loopback();

@@ -1,9 +1,8 @@
 //! This machine as its state folder shows it: where things are kept, what it is in a cluster, and what runs.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::Context;
 use pomona_cluster_config::Config;
@@ -13,8 +12,6 @@ use pomona_link::coordinator_credentials::RemovalState;
 
 use crate::host::part::Part;
 use crate::host::settings::{Settings, running_config};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Caches nothing: every answer is read from the state folder, so it can be polled.
 #[derive(Clone, Copy)]
@@ -88,17 +85,6 @@ impl<'a> Machine<'a> {
 
     pub(crate) fn runs(self, part: Part) -> bool {
         self.running(part).is_some()
-    }
-
-    /// Like [`Self::runs`], but also finds 0.1.0, which publishes no settings, at its sockets.
-    pub(crate) fn runs_in_any_version(self, part: Part) -> bool {
-        if Part::ALL.into_iter().any(|part| self.runs(part)) {
-            return self.runs(part);
-        }
-        match part {
-            Part::Coordinator => self.has_coordinator() && self.serves_admin(),
-            Part::Node => TcpStream::connect_timeout(&self.config.own_node_http(), CONNECT_TIMEOUT).is_ok(),
-        }
     }
 
     /// The part whose endpoint serves the owner's own tools: the node, unless only a coordinator runs. The team's

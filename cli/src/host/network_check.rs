@@ -11,10 +11,10 @@ use crate::host::wait::wait_until;
 use crate::terminal::tables;
 
 pub(crate) const THIS_MACHINE: &str = "this machine";
-/// A coordinator checks within a second. Older versions never do.
+/// A coordinator checks within a second.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `None` if nothing runs that needs the network, or only an older version.
+/// `None` if nothing runs that needs the network.
 pub(crate) fn of_running(config: &Config) -> Option<NetworkCheck> {
     let check = NetworkCheck::read(&config.state)?;
     let is_author = |part| Machine::of(config).pid(part) == Some(check.pid);

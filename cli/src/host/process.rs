@@ -16,12 +16,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// nor systemd restarts it.
 pub(crate) fn stop(config: &Config, part: Part) -> anyhow::Result<bool> {
     let machine = Machine::of(config);
-    let Some(settings) = machine.running(part) else {
+    let Some(pid) = machine.pid(part) else {
         return Ok(false);
     };
-    let pid = settings.pid.with_context(|| {
-        format!("the running {part} is an older version: stop it with Ctrl-C, or `pomona {part} uninstall-service`")
-    })?;
     // The shell's builtin: minimal systems have no `kill` program. A stopped process handles SIGTERM only after SIGCONT.
     let script = "kill -TERM \"$0\" && { kill -CONT \"$0\"; true; }";
     let signal = ["-c", script, &pid.to_string()];

@@ -108,26 +108,15 @@ pub(crate) fn start((config, file): (&Config, Option<&Path>), part: Part) -> any
 
 /// Whether the service is installed for this state folder, and not for another one.
 pub(crate) fn is_installed(config: &Config, part: Part) -> bool {
-    installed_file(config, part).is_some()
+    settings(config, part).is_some()
 }
 
 /// The configuration file and variables of the installed service.
 pub(crate) fn settings(config: &Config, part: Part) -> Option<Settings> {
-    let content = installed_file(config, part)?;
-    let mut settings = if is_macos() { launchd::settings(&content) } else { systemd::settings(&content) };
-    settings.variables.remove("POMONA_STATE");
-    Some(settings)
-}
-
-fn installed_file(config: &Config, part: Part) -> Option<String> {
-    let state = absolute(&config.state);
-    let state = state.to_string_lossy();
-    let (path, entry) = if is_macos() {
-        (launchd::path(part), launchd::variable("POMONA_STATE", &state))
-    } else {
-        (systemd::path(part), systemd::variable("POMONA_STATE", &state))
-    };
-    std::fs::read_to_string(path).ok().filter(|content| content.contains(&entry))
+    let content = std::fs::read(control::path(part)).ok()?;
+    let (_, mut settings) = control::read(&content)?;
+    let state = settings.variables.remove("POMONA_STATE")?;
+    (state == absolute(&config.state).to_string_lossy()).then_some(settings)
 }
 
 /// Writes and loads the service. Returns the message for the user.

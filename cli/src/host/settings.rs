@@ -28,11 +28,11 @@ const SECRET_WORDS: [&str; 4] = ["KEY", "TOKEN", "SECRET", "PASSWORD"];
 pub(crate) struct Settings {
     /// The file that `--config` or POMONA_CONFIG named.
     pub(crate) file: Option<PathBuf>,
-    /// The text of its configuration file at the start; `None` before 0.4.0.
+    /// The text of its configuration file at the start; `None` for a service that does not run.
     pub(crate) text: Option<String>,
     /// Pomona's own variables without the state folder, and the network's and the engine's that hold no secret.
     pub(crate) variables: BTreeMap<String, String>,
-    /// `None` before 0.3.0.
+    /// `None` for a service that does not run.
     pub(crate) pid: Option<u32>,
     /// The file that its standard error goes to, where the system tells.
     pub(crate) log: Option<PathBuf>,
@@ -85,7 +85,7 @@ impl Settings {
         Self { file: self.file.or(defaults.file), variables: defaults.variables, ..self }
     }
 
-    /// The text of the file that the process runs with. Versions before 0.4.0 read no default file.
+    /// The text of the file that the process runs with.
     pub(crate) fn loaded_text(&self) -> std::io::Result<String> {
         match (&self.text, &self.file) {
             (Some(text), _) => Ok(text.clone()),

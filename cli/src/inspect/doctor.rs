@@ -16,7 +16,6 @@ use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::bail;
-use pomona_admin::ErrorCode;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_clocks::PowerSource;
 use pomona_cluster_config::{Config, EngineKind, TlsSource};
@@ -218,12 +217,9 @@ fn statuses(config: &Config) -> (Option<anyhow::Result<Status>>, Option<NodeStat
     (status, own)
 }
 
-/// `None` if nothing runs here, or if a coordinator before 0.3.0 refuses a rented machine.
+/// `None` if nothing runs here.
 fn cluster_status(config: &Config) -> Option<anyhow::Result<Status>> {
-    match Machine::of(config).serves_admin().then(|| admin::status(config))? {
-        Err(error) if admin::code(&error) == Some(ErrorCode::Forbidden) => None,
-        status => Some(status),
-    }
+    Machine::of(config).serves_admin().then(|| admin::status(config))
 }
 
 /// An address, with its round trip or why it is not reached.

@@ -30,7 +30,7 @@ use crate::terminal::tables;
 pub(crate) use brief::{by_urgency, is_one_machine};
 pub(crate) use view::View;
 
-/// The topics for which the status has lines of its own, also with an older coordinator.
+/// The topics for which the status has lines of its own.
 const OWN_TOPICS: [Topic; 7] = [
     Topic::Coordinators,
     Topic::Models,
@@ -313,7 +313,7 @@ fn replicas(status: &Status) -> Vec<Replica<'_>> {
     for node in &status.nodes {
         let Some(engine) = node.engine() else { continue };
         for (model, loaded) in &engine.models {
-            // Adopted servers and older nodes report no usable context.
+            // Adopted servers report no usable context.
             let trained = status.model(model.as_str()).map(|model| model.record.context);
             let prefills = node.prefills.iter().filter(|prefill| prefill.model == *model);
             replicas.push(Replica {

@@ -65,8 +65,7 @@ fn team_line(status: Option<&Status>, has_coordinator: bool) -> String {
                 "The team: closed; `pomona key create NAME`, then `pomona listen --http --tls`{place} opens it"
             )
         }
-        None if status.restricted => "The team: not shown on a rented machine".to_owned(),
-        None => "The team: unknown; the coordinator runs an older version".to_owned(),
+        None => "The team: not shown on a rented machine".to_owned(),
     }
 }
 
@@ -92,6 +91,5 @@ mod tests {
             assert_eq!(closed.contains("coordinator's machine"), !has_coordinator);
         }
         assert!(team_line(None, false).contains("unreachable"));
-        assert!(team_line(Some(&Status::default()), false).contains("older version"));
     }
 }

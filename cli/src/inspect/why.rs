@@ -40,7 +40,7 @@ struct Explanation<'a> {
     unmarked: Option<Unmarked>,
     /// `None` before a laptop's first unmarked request to a measured model.
     latest_turn: Option<TurnTimes>,
-    /// `None` while the node is not running, or is of a version before 0.5.0.
+    /// `None` while the node is not running.
     share: Option<ShareState>,
     advice: Vec<String>,
     /// Why the cluster is unreachable, if it is.

@@ -48,8 +48,7 @@ pub(super) fn coordinator_folders(state: &StateFolder) -> [PathBuf; 2] {
     [state.authority(), state.coordinator()]
 }
 
-/// The identity of this machine's node, to which its name, role and pins belong. Versions before 0.3.0 neither
-/// write nor read these entries.
+/// The identity of this machine's node, to which its name, role and pins belong.
 pub(super) fn node_files(state: &StateFolder) -> [PathBuf; 4] {
     [state.own_id(), state.join_key(), state.store_only_marker(), state.membership()]
 }

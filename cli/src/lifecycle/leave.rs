@@ -107,7 +107,7 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
         .and_then(|_| wait_until_empty(config, &node, UNINSTALL_DRAIN, if_blocked));
     if let Err(error) = drained {
         tables::inform(&format!("warning: {error:#}."));
-        if yes && let Ok((held, _)) = holdings(config, &node) {
+        if yes && let Ok(held) = holdings(config, &node) {
             require_no_owner_in_the_way(&held)?;
         }
         if !yes && !confirmed("Leave anyway? [y/N] ")? {
@@ -122,10 +122,7 @@ pub(crate) fn before_uninstall(config: &Config, yes: bool) -> anyhow::Result<boo
 fn can_drain(config: &Config, own: &ClusterMembership) -> anyhow::Result<bool> {
     let began = Instant::now();
     let held = match holdings(config, &own.node.to_string()) {
-        Ok((held, true)) => held,
-        Ok((_, false)) => {
-            bail!("the coordinator is too old for `pomona leave`: update it first, or add --force")
-        }
+        Ok(held) => held,
         Err(error) => {
             if began.elapsed() < PROMPT_FAILURE && is_accepted(config, own) == Some(false) {
                 return Ok(false);
@@ -147,7 +144,7 @@ fn empty(config: &Config, node: &str, options: &Leave) -> anyhow::Result<()> {
     let Err(error) = drain(config, node, options.within, Some(IfBlocked::Fail)) else {
         return Ok(());
     };
-    let held = holdings(config, node)?.0;
+    let held = holdings(config, node)?;
     if !is_stuck(&held) {
         return Err(error.context("this machine has not left"));
     }

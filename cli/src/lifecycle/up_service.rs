@@ -102,11 +102,6 @@ fn check(config: &Config, service: &Service) -> anyhow::Result<()> {
 }
 
 fn stop(config: &Config, part: Part) -> anyhow::Result<()> {
-    // Older versions publish no process id. If one runs as the service, the service manager replaces it.
-    let is_older = Machine::of(config).running(part).is_some_and(|running| running.pid.is_none());
-    if is_older && service::is_installed(config, part) {
-        return Ok(());
-    }
     if process::stop(config, part)? {
         tables::inform(&format!("The running {part} has stopped; the service takes over."));
     }

@@ -199,7 +199,7 @@ impl Updater<'_> {
         }
         let status = admin::status(config).ok();
         self.require_majority(status.as_ref())?;
-        let mut processes = Processes::find(config, services, status.as_ref())?;
+        let mut processes = Processes::find(config, services, status.as_ref());
         let stuck = stuck.unwrap_or_default();
         let has_node = processes.has(Part::Node);
         processes.include(stuck.processes);

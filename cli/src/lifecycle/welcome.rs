@@ -24,7 +24,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn has_loaded(node: &NodeStatus) -> bool {
-    // Adopted servers and older nodes have no capacity.
+    // Adopted servers have no capacity.
     node.capacity.as_deref().is_some_and(holds_model)
         || node.engine().is_some_and(|engine| !engine.models.is_empty())
 }

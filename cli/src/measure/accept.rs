@@ -13,8 +13,8 @@ use pomona_admin::knobs::{self, KnobChange};
 use pomona_admin::status::NodeStatus;
 use pomona_admin::{acceptance, shell_word};
 use pomona_cluster_config::Config;
+use pomona_common::MachineRole;
 use pomona_common::protocol::trial::{TRIAL_VERSION, TrialStage, TrialView};
-use pomona_common::{MachineRole, NodeId};
 use pomona_report::acceptance::{Conditions, Load, Measurement, Plan, Run, Shape, Step, judge};
 use pomona_report::ticket;
 
@@ -104,9 +104,6 @@ fn check_named(named: &[NodeStatus], view: &TrialView) -> anyhow::Result<()> {
             shell_word(name)
         );
     }
-
-    let is_named = |id: &NodeId| named.is_empty() || named.iter().any(|node| node.id == *id);
-    ensure!(view.nodes.keys().all(is_named), "--node needs a coordinator of version 0.7.0 or later");
     Ok(())
 }
 

@@ -206,7 +206,7 @@ fn rented_copies<'a>(
              stores one: run `pomona pull {model}` there."
             )
         } else {
-            format!("{name} is rented and now deletes its copy, unless its version is before 0.3.0.")
+            format!("{name} is rented and now deletes its copy.")
         }
     };
     rented.into_iter().map(|(name, _)| note(name)).collect()

@@ -1,6 +1,6 @@
 //! Sampling defaults of models.
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow};
 use pomona_admin::sampling::{self as api, FieldChanges, ModelSampling, Overrides};
 use pomona_cluster_config::Config;
 use pomona_common::{Effort, ModelName, SamplingDefaults};
@@ -27,13 +27,6 @@ pub(crate) fn run(
     }
     let fields: FieldChanges =
         settings.iter().map(|setting| parse(setting)).collect::<anyhow::Result<_>>()?;
-    if fields.contains_key(Effort::FIELD) {
-        let shown = admin::reply(config, &api::SHOW, [], &())?.value;
-        ensure!(
-            shown.reasoning_efforts.is_some(),
-            "the coordinator runs an older program that has no default reasoning effort: update it first"
-        );
-    }
     let set = [(model.to_string(), (!reset).then_some(fields))];
     let done = format!("The defaults of {model} are changed: see `pomona model sampling {model}`");
     agreed::change(config, &api::CHANGE, agreed::setting(set), &done)
@@ -79,7 +72,7 @@ fn show_model(ModelSampling { own, in_force, reasoning_effort, .. }: &ModelSampl
         tables::say("The model's files have no sampling values: `family` is its maker's recommendation");
     }
     if own.is_none() {
-        tables::say("The model's own values are unavailable: its nodes are offline, or run an older version");
+        tables::say("The model's own values are unavailable: its nodes are offline");
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use pomona_admin::placement::{STOP_EVERYWHERE, STOP_ON_NODE};
 use pomona_admin::status::{NodeStatus, Status};
-use pomona_admin::{ErrorCode, unknown_name};
+use pomona_admin::unknown_name;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, NodeId};
 use serde::Serialize;
@@ -90,17 +90,11 @@ fn holds(node: &NodeStatus, model: &ModelName) -> bool {
 
 /// Stops a model on these nodes, or with `None` on all.
 fn record_stop(config: &Config, model: &ModelName, nodes: Option<&[NodeId]>) -> anyhow::Result<()> {
-    let recorded = match nodes {
+    match nodes {
         None => admin::call(config, &STOP_EVERYWHERE, [model], &()).map(drop),
         Some(nodes) => {
             nodes.iter().try_for_each(|node| admin::call(config, &STOP_ON_NODE, [node, model], &()).map(drop))
         }
-    };
-    match recorded {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => bail!(
-            "the coordinator is too old for `pomona stop`: update it, or let idle time unload the model with `pomona model place {model} --keep SECONDS`"
-        ),
-        recorded => recorded,
     }
 }
 

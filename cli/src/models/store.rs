@@ -139,7 +139,7 @@ pub(crate) fn pull(
 /// Gives a running node time to find a new model, so that a script's next request gets no 404 or 503. Returns the
 /// team's name that keeps the model on this machine, if there is one.
 pub(crate) fn await_listing(config: &Config, name: &ModelName) -> Option<String> {
-    if !Machine::of(config).runs_in_any_version(Part::Node) {
+    if !Machine::of(config).runs(Part::Node) {
         return None;
     }
 
@@ -257,7 +257,7 @@ fn next_step(config: &Config, record: &ModelRecord) -> String {
     let machine = Machine::of(config);
     let step = if update::is_pending(config, record) {
         "the old version serves until this one has loaded, and in a cluster until an operator's machine offers it"
-    } else if machine.runs_in_any_version(Part::Node) {
+    } else if machine.runs(Part::Node) {
         "the node of this machine loads it by itself"
     } else if machine.serves_admin() && store_node::is_needed(config) {
         "the coordinator adds it to the catalogue, and `pomona model place` brings it to nodes"

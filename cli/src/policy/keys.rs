@@ -60,7 +60,7 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
                 change != TermsChange::default(),
                 "nothing to change: give an option such as `--limit rpm=60`; see `pomona key change --help`"
             );
-            let changed = admin::call(config, &api::CHANGE, [&named(key)?], &change).map_err(explain_old)?;
+            let changed = admin::call(config, &api::CHANGE, [&named(key)?], &change)?;
             tables::say(&format!("Changed the key `{key}`: see `pomona key list`."));
             if let Some(ends_s) = ends_in_s.and(changed.expires_s) {
                 tables::say(&end(ends_s));
@@ -96,15 +96,6 @@ fn create(config: &Config, new: &NewKey, json: bool) -> anyhow::Result<()> {
     });
     warn_of_missing(&reply.value.missing_models);
     Ok(())
-}
-
-/// A coordinator up to 0.9.0 refuses the field, in the words of its JSON parser.
-fn explain_old(error: anyhow::Error) -> anyhow::Error {
-    if error.to_string().contains("unknown field `ends_in_s`") {
-        anyhow!("the coordinator is too old for `key change --days`: update it first")
-    } else {
-        error
-    }
 }
 
 fn warn_of_missing(models: &[ModelName]) {
@@ -285,15 +276,10 @@ mod tests {
     }
 
     #[test]
-    fn options_become_a_request_that_coordinators_of_0_2_0_accept() -> anyhow::Result<()> {
+    fn options_become_a_change_of_terms() -> anyhow::Result<()> {
         assert_eq!(change(&options(&[], &[]))?, TermsChange::default());
-        let mut some = options(&["rpm=5", "org/a:tokens_per_day=none"], &["rack", ANY]);
-        some.models = vec!["org/a".into()];
-        let expected = serde_json::json!({
-            "class": null, "classes": null, "models": ["org/a"], "pools": [], "private": null,
-            "limits": { "rpm": 5, "org/a:tokens_per_day": null },
-        });
-        assert_eq!(serde_json::to_value(change(&some)?)?, expected);
+        let limits = change(&options(&["rpm=5", "org/a:tokens_per_day=none"], &[]))?.limits;
+        assert_eq!(serde_json::json!(limits), serde_json::json!({ "rpm": 5, "org/a:tokens_per_day": null }));
         for wrong in ["rpm", "rpm=many", "rpm=-1"] {
             assert!(change(&options(&[wrong], &[])).is_err(), "{wrong}");
         }

@@ -111,13 +111,6 @@ fn sources(config: &Config, shown: &Knobs, knobs: &[KnobValues]) -> Vec<String> 
             "This version holds on every machine, in place of its variables and its file.".to_owned(),
         ];
     }
-    if shown.configured.is_empty() {
-        return vec![
-            "These are the defaults. This older coordinator does not tell the machines' own values."
-                .to_owned(),
-        ];
-    }
-
     let configured = knobs.iter().filter(|knob| knob.nodes.iter().any(|(value, _)| *value != knob.default));
     let mut lines: Vec<_> = configured
         .map(|knob| {

@@ -154,6 +154,7 @@ interface Mac {
   approved: boolean;
   presence: string;
   stopped?: boolean;
+  refused?: boolean;
   declines?: boolean;
   /** The number of the coordinator that runs on it. */
   coordinator?: number;

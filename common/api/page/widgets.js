@@ -124,15 +124,16 @@ const TONES = {
 };
 
 /**
- * A machine's state, its tone and its reason. Coordinators before 0.3.0 send only the presence.
+ * A machine's state, its tone and its reason.
  * @param {Mac} mac
  * @returns {[string, string, string]}
  */
-export function condition({ state, state_reason, presence, stopped, declines, availability }) {
+export function condition({ state, state_reason, presence, stopped, refused, declines, availability }) {
   const name = state ?? presence;
   const reason = state_reason ? sentence(state_reason) : "";
   const hasDeadline = name === "draining" && typeof availability === "object";
   const deadline = hasDeadline ? ` The deadline is ${time(availability.Draining.until_s)}.` : "";
+  if (refused) return ["refused", "bad", reason];
   if (declines && ["working", "idle"].includes(name)) return ["declining", "", reason];
 
   return [stopped && name === presence ? "stopped" : words(name), TONES[name] ?? "warn", reason + deadline];

@@ -131,14 +131,11 @@ fn finished() -> GenerationEvent {
 async fn every_protocol_gets_its_context_error_in_tokens() {
     let (tokens, context) = (600, 512);
     let exceeded = Failure::ContextExceeded { tokens, context };
-    let in_bytes = Failure::TooLarge { needed: 1024, budget: 1000 };
     let after_grant =
         |failure| Ok(vec![(0, GenerationEvent::Granted), (0, GenerationEvent::Failed(failure))]);
     for (script, tokens) in [
         (Err(exceeded.clone()), 600),
-        (Err(in_bytes.clone()), 600),
         (after_grant(exceeded), 600),
-        (after_grant(in_bytes), 600),
         // Beyond the trained context.
         (Err(Failure::NodeLost), 3000),
     ] {

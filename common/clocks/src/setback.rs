@@ -81,7 +81,7 @@ impl Setbacks {
         (wall_s < from_s && age_s < RECENT_S).then_some(((to_s as i64).saturating_sub(from_s as i64), age_s))
     }
 
-    /// Lines that begin with a word, which versions up to 0.9.0 skip.
+    /// Lines that begin with a word.
     pub(crate) fn record(&self) -> String {
         let open = self.open.map(|open| format!("back {} {} {}\n", open.from_s, open.to_s, open.booted_s));
         let corrected = self.corrected.map(|Correction { at_s, by_s }| format!("corrected {at_s} {by_s}\n"));

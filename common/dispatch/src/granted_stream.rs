@@ -9,7 +9,6 @@ use pomona_api::StopHandle;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{Failure, ModelName, NodeId, Request, SamplingDefaults, limits};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
@@ -83,7 +82,7 @@ impl GrantedStream {
         event
     }
 
-    /// Stops the generation; the last event still comes. Older peers go on until the stream is dropped.
+    /// Stops the generation; the last event still comes.
     pub(crate) fn stop(&mut self) {
         match &mut self.events {
             Events::Local { stop_handle, .. } => stop_handle.stop(),
@@ -179,7 +178,7 @@ async fn request_grant(
         tracing::debug!(%error, "stream to peer failed");
         Failure::NodeLost
     };
-    let frame = session.encode(&StreamRequest::Run(Box::new(request)));
+    let frame = pomona_wire::encode(&StreamRequest::Run(Box::new(request)));
     let frame = frame.map_err(WireError::into_failure)?;
     let (mut send, mut receive) = session.open().await.map_err(lost)?;
     send.send_owned(frame).await.map_err(lost)?;
@@ -219,7 +218,7 @@ async fn request_grant(
 /// A model's settings are a few bytes, and a request waits for them.
 const FETCH_SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Fetches a model's own sampling defaults; `None` if the peer is too old, lacks them or is gone.
+/// Fetches a model's own sampling defaults; `None` if the peer lacks them or is gone.
 pub async fn fetch_sampling(session: &Session, model: &ModelName) -> Option<SamplingDefaults> {
     fetch_settings(session, StreamRequest::FetchSampling(model.clone())).await
 }
@@ -227,7 +226,7 @@ pub async fn fetch_sampling(session: &Session, model: &ModelName) -> Option<Samp
 /// How a model takes images, `None` if it is blind, or why the peer cannot tell.
 pub type VisionAnswer = Result<Option<VisionSpec>, Failure>;
 
-/// Fetches how a model takes images; `None` if the peer is too old, lacks it or is gone.
+/// Fetches how a model takes images; `None` if the peer lacks it or is gone.
 pub async fn fetch_vision(session: &Session, model: &ModelName) -> Option<VisionAnswer> {
     let request = StreamRequest::FetchVision(model.clone());
     match fetch_settings::<VisionAnswer>(session, request).await? {
@@ -236,19 +235,7 @@ pub async fn fetch_vision(session: &Session, model: &ModelName) -> Option<Vision
     }
 }
 
-/// Explains why none of the connected `peers`, each a name and a protocol, has said whether a model sees.
-pub fn why_no_vision(model: &ModelName, peers: &[(String, u16)]) -> Failure {
-    if peers.is_empty() || peers.iter().any(|(_, protocol)| *protocol >= VISION_SINCE) {
-        return Failure::vision_unknown(model);
-    }
-    let names: Vec<String> = peers.iter().map(|(name, _)| name.clone()).collect();
-    Failure::too_old_for_images(model, &names)
-}
-
 async fn fetch_settings<M: Message>(session: &Session, request: StreamRequest) -> Option<M> {
-    if session.version() < request.since() {
-        return None;
-    }
     let (mut send, mut receive) = session.open().await.ok()?;
     send.send(&request).await.ok()?;
     let settings = receive.expect(FETCH_SETTINGS_TIMEOUT).await.ok()?;
@@ -294,17 +281,6 @@ mod tests {
     fn a_move_gets_time_for_its_images() {
         assert_eq!(forwarding_time(&Request::new("m".parse().unwrap())), Duration::ZERO);
         assert_eq!(forwarding_time(&search(3_000_000)), Duration::from_secs(24));
-    }
-
-    #[test]
-    fn silence_about_vision_is_final_only_if_every_connected_peer_is_old() {
-        let model: ModelName = "m".parse().unwrap();
-        let peers = [("mini".to_owned(), VISION_SINCE - 1), ("studio".to_owned(), VISION_SINCE)];
-        let unknown = Failure::vision_unknown(&model);
-        let too_old = Failure::too_old_for_images(&model, &["mini".to_owned()]);
-        for (count, expected) in [(0, &unknown), (1, &too_old), (2, &unknown)] {
-            assert_eq!(&why_no_vision(&model, &peers[..count]), expected, "{count}");
-        }
     }
 
     #[tokio::test]

@@ -165,15 +165,13 @@ impl Held<'_> {
 /// Returns the refusal that helps a client more: the sooner retry time, then the larger usable context.
 ///
 /// An exceeded context makes agents shorten their conversation, so it yields to the loss of a node that may hold the
-/// prompt. A refusal of images makes the endpoint drop them, so it yields to any refusal of a machine that sees.
+/// prompt.
 pub fn soonest_retry(before: Failure, now: Failure) -> Failure {
     let keeps_before = match (&before, &now) {
-        _ if before.update_for_images().is_some() => false,
-        _ if now.update_for_images().is_some() => true,
         (Failure::Overloaded { retry_after_s: a, .. }, Failure::Overloaded { retry_after_s: b, .. }) => a < b,
         (Failure::Overloaded { .. }, _) => true,
         _ if before.refuses_length() && now.refuses_length() => prospect(&before) > prospect(&now),
-        (_, Failure::ModelNotLoaded { .. } | Failure::TooLarge { .. }) => before.refuses_length(),
+        (_, Failure::ModelNotLoaded { .. }) => before.refuses_length(),
         (Failure::NodeLost | Failure::EngineLost, _) => now.refuses_length(),
         _ => false,
     };
@@ -273,20 +271,6 @@ mod tests {
         Ok(())
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_refusal_of_images_returns_before_any_cloud_is_asked() {
-        let list: Fallback = "rack, cloud:a, pause:3".parse().unwrap();
-        let too_old = Failure::too_old_for_images(&"m".parse().unwrap(), &[]);
-        let (waiting, asked) = (Waiting::default(), Cell::new(0));
-        let cloud = || async {
-            asked.set(asked.get() + 1);
-            Err(full(1))
-        };
-        let machines = || async { Err(Refused::Final(too_old.clone())) };
-        let outcome = waiting.hold_or_spill(&request(Class::Interactive), &list, machines, Ok(cloud)).await;
-        assert_eq!((outcome.err().as_ref(), asked.get()), (Some(&too_old), 0));
-    }
-
     /// No machine has the model, and the cloud's minute is full: its retry time counts.
     #[tokio::test(start_paused = true)]
     async fn hold_waits_for_cloud_capacity() -> Result<(), String> {
@@ -345,22 +329,11 @@ mod tests {
         for (preferred, other) in [
             (exceeded(800), exceeded(100)),
             (exceeded(100), absent),
-            (exceeded(100), Failure::TooLarge { needed: 2, budget: 1 }),
             (full(5), exceeded(800)),
             (Failure::NodeLost, exceeded(800)),
         ] {
             assert_eq!(soonest_retry(preferred.clone(), other.clone()), preferred);
             assert_eq!(soonest_retry(other, preferred.clone()), preferred);
-        }
-    }
-
-    #[test]
-    fn a_refusal_of_images_yields_to_every_other_one() {
-        let too_old = Failure::too_old_for_images(&"m".parse().unwrap(), &[]);
-        let loading = Failure::ModelNotLoaded { model: "m".into(), detail: "a node is loading it".into() };
-        for other in [full(1), loading, Failure::NodeLost] {
-            assert_eq!(soonest_retry(too_old.clone(), other.clone()), other);
-            assert_eq!(soonest_retry(other.clone(), too_old.clone()), other);
         }
     }
 

@@ -28,7 +28,7 @@ mod unplanned;
 pub use failover::generate;
 pub use granted_stream::{
     GrantedStream, StageEvent, StageGrant, Stages, VisionAnswer, ask, ask_within, fetch_sampling, fetch_text,
-    fetch_vision, request_from_node, why_no_vision,
+    fetch_vision, request_from_node,
 };
 pub use hold::{Waiting, soonest_retry};
 pub use lasting_tasks::end_process_on_panic;

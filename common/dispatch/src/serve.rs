@@ -7,7 +7,7 @@ use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{AnswerSource, Failure};
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
-use pomona_wire::{Message, WireError, legacy};
+use pomona_wire::{Message, WireError};
 
 /// Events that wait are sent together, up to about this many bytes.
 const COALESCE_BYTES: usize = 16 * 1024;
@@ -38,20 +38,16 @@ pub async fn read_request(
 
 /// Sends an answer's events to a peer; the first one names the node or cloud that generates it. A peer that gives up
 /// the stream cancels the answer. One that only ends its own direction stops generation, and still gets the last event.
-/// The model's `kv_bytes_per_token` express an exceeded context for older peers.
 ///
 /// # Errors
 /// The session ended, or the peer is stuck.
 pub async fn serve(
     answer: Result<GenerationStream, Failure>,
-    kv_bytes_per_token: u64,
     (mut send, mut receive): (FrameSender, FrameReceiver),
 ) -> Result<(), LinkError> {
-    let version = send.version();
-    let known = |event: GenerationEvent| legacy::event_for(event, version, kv_bytes_per_token);
     let mut stream = match answer {
         Ok(stream) => stream,
-        Err(failure) => return send_last(send, &known(GenerationEvent::Failed(failure))).await,
+        Err(failure) => return send_last(send, &GenerationEvent::Failed(failure)).await,
     };
     let granted = match &stream.source {
         AnswerSource::Node(node) => GenerationEvent::GrantedBy(*node),
@@ -66,10 +62,7 @@ pub async fn serve(
         let mut last = false;
         while let Some(event) = next.take() {
             last = matches!(event, GenerationEvent::Finished { .. } | GenerationEvent::Failed(_));
-            let event = known(event);
-            if send.knows(&event) {
-                frames.extend(pomona_wire::encode(&event)?);
-            }
+            frames.extend(pomona_wire::encode(&event)?);
             if last || frames.len() >= COALESCE_BYTES {
                 break;
             }

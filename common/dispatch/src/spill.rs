@@ -25,7 +25,7 @@ pub async fn request_from_cloud(session: &Session, text: &TextRequest) -> Result
         tracing::debug!(%error, "stream to coordinator failed");
         Failure::NodeLost
     };
-    let frame = session.encode(&StreamRequest::Spill(Box::new(text.clone())));
+    let frame = pomona_wire::encode(&StreamRequest::Spill(Box::new(text.clone())));
     let frame = frame.map_err(WireError::into_failure)?;
     let (mut send, mut receive) = session.open().await.map_err(|error| Failure::NoCloud {
         detail: format!("cannot reach the coordinator: {error}"),

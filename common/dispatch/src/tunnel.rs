@@ -24,7 +24,7 @@ const PROCEED_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The two encodings of heads and bodies, both of version 0.3.0.
+/// The two encodings of heads and bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Framing {
     /// The content type is the only header, and a body is `Data` frames.

@@ -47,14 +47,7 @@ pub(crate) fn below<'a>(keyword: &str, value: &'a Value) -> Vec<&'a Value> {
 
 /// The target of a reference within `root`: a JSON pointer as the fragment of a URI.
 pub(crate) fn target<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
-    let mut parts = reference.strip_prefix('#')?.split('%');
-    let mut pointer = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (hex, rest) = part.split_at_checked(2)?;
-        pointer.push(u8::from_str_radix(hex, 16).ok()?);
-        pointer.extend_from_slice(rest.as_bytes());
-    }
-    root.pointer(std::str::from_utf8(&pointer).ok()?)
+    root.pointer(&percent_encoding::percent_decode_str(reference.strip_prefix('#')?).decode_utf8().ok()?)
 }
 
 /// A part of `root` as a schema of its own, with everything that it refers to. A reference without a target allows any

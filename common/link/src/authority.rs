@@ -15,9 +15,10 @@ use time::{Duration, OffsetDateTime};
 
 use crate::error::{LinkError, certificate_error};
 use crate::files::{file_error, write_private};
-use crate::identity::{Identity, Role, Standing};
+use crate::identity::{Identity, Standing};
 use crate::public_key::{Point, generate_key};
 use crate::reset::ResetKey;
+use crate::role::Role;
 use crate::session::Session;
 use crate::tls;
 use crate::token::sha256;

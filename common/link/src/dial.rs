@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use pomona_common::{NodeId, limits};
 
 use crate::error::LinkError;
-use crate::identity::{Identity, Role};
+use crate::identity::Identity;
 use crate::purpose::Purpose;
+use crate::role::Role;
 use crate::send_probe::probe_send;
 use crate::session::{Session, is_about_validity};
-use crate::{dial_back, farewell, reply_address, tls};
+use crate::{dial_back, reply_address, tls};
 
 /// A port that only dials.
 pub(crate) fn client_socket(address: SocketAddr) -> Result<quinn::Endpoint, LinkError> {
@@ -35,10 +36,7 @@ pub(crate) async fn open(
     let peer = tls::peer(&connection, identity.cluster())?;
     let (_, version) = tls::negotiated(&connection)
         .ok_or_else(|| failed("no common protocol version: update Pomona on the older machine".into()))?;
-    if let Err(why) = purpose.check_version(version) {
-        farewell::close(&connection, 1, why.as_bytes());
-        return Err(failed(why));
-    }
+    purpose.check_version(version, &connection, peer.role)?;
     if peer.role.node().is_some() == of_a_node {
         Ok(Session::new(connection, peer, purpose, version))
     } else {

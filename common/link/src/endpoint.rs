@@ -74,8 +74,7 @@ impl Endpoint {
         })
     }
 
-    /// Speaks no newer version of a protocol than this: what an earlier program does, to rehearse an
-    /// update.
+    /// Speaks no newer version of a protocol than this, so that tests can stand in for an outdated program.
     ///
     /// # Errors
     /// The identity is unusable.
@@ -237,10 +236,7 @@ impl Incoming {
         let Some((purpose, version)) = agreed.filter(|(purpose, _)| purpose.admits(peer.role)) else {
             return Err(refused(&connection, format!("{} may not do this", peer.role)));
         };
-        if let Err(why) = purpose.check_version(version) {
-            farewell::close(&connection, 1, why.as_bytes());
-            return Err(failed(why));
-        }
+        purpose.check_version(version, &connection, peer.role)?;
         Ok(Accepted::Session(Session::new(connection, peer, purpose, version)))
     }
 }

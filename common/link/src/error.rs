@@ -2,6 +2,10 @@
 
 use std::path::PathBuf;
 
+use pomona_common::protocol::join::{OUTDATED, PEER_OUTDATED};
+
+use crate::role::Role;
+
 /// The reason in the message of [`LinkError::ClocksDiffer`].
 pub const CLOCKS_DIFFER: &str = "its clock and this machine's differ by more than 15 minutes";
 /// Begins the error of a join that has reached a coordinator.
@@ -35,6 +39,12 @@ pub enum LinkError {
     /// The session was refused.
     #[error("no session with {address}: {reason}")]
     Connect { address: std::net::SocketAddr, reason: String },
+    /// A member of the cluster was refused for its version.
+    #[error("no session with {address}: {PEER_OUTDATED}")]
+    OutdatedPeer { address: std::net::SocketAddr, peer: Role },
+    /// A member of the cluster has refused this machine for its version.
+    #[error("no session with {0}: {OUTDATED}")]
+    Outdated(std::net::SocketAddr),
     /// One side finds the other's certificate not valid at this time.
     #[error("no session with {0}: {CLOCKS_DIFFER}")]
     ClocksDiffer(std::net::SocketAddr),

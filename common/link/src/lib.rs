@@ -15,8 +15,7 @@
 //! **Silence.** A session judges by its round trip how long silence may last, and tells the peer when it ends. So
 //! both ends notice a line that is cut in one direction. QUIC's own limit is the longest one.
 //!
-//! **Versions.** Both ends speak the newest protocol that both know. A newer message is not sent to an older peer.
-//! Peers from before the first release are refused.
+//! **Versions.** The handshake names the newest version that both ends know, and refuses one that is too old.
 #![forbid(unsafe_code)]
 
 mod authority;
@@ -52,6 +51,7 @@ pub mod referral;
 pub mod renew;
 mod reply_address;
 mod reset;
+mod role;
 mod send_probe;
 mod session;
 mod timers;
@@ -69,7 +69,7 @@ pub use endpoint::{Accepted, Endpoint, Incoming};
 pub use error::{CLOCKS_DIFFER, LinkError};
 pub use forward::{Forwarding, splice_kv};
 pub use given::GivenAddresses;
-pub use identity::{Identity, Peer, Role, Standing};
+pub use identity::{Identity, Peer, Standing};
 pub use join::{Joining, Proofs};
 pub use membership::Membership;
 pub use names::resolve;
@@ -78,6 +78,7 @@ pub use paths::{FasterPath, Paths};
 pub use purpose::Purpose;
 pub use renew::Renewing;
 pub use reset::ResetKey;
+pub use role::Role;
 pub use send_probe::{SendError, any_port_toward, attached_networks, own_addresses, probe_send};
 pub use session::{FrameReceiver, FrameSender, Session};
 pub use token::JoinToken;

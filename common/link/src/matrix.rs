@@ -7,9 +7,10 @@ use pomona_common::{ClusterId, NodeId};
 
 use crate::authority::Authority;
 use crate::endpoint::{Accepted, Endpoint};
-use crate::identity::{Identity, Role};
+use crate::identity::Identity;
 use crate::join::PinnedAuthority;
 use crate::purpose::Purpose;
+use crate::role::Role;
 use crate::tls;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,20 +132,22 @@ async fn client_access_matrix_is_enforced() -> Result<(), Box<dyn std::error::Er
 }
 
 #[tokio::test]
-async fn prerelease_client_gets_a_refusal_reason() -> Result<(), Box<dyn std::error::Error>> {
+async fn an_outdated_client_is_named_and_gets_the_reason() -> Result<(), Box<dyn std::error::Error>> {
     let folder = tempfile::tempdir()?;
     let authority = Authority::open_or_create(folder.path(), ClusterId::from_bits(1))?;
     let server = Endpoint::server(loopback(), authority.issue(Role::Coordinator(1))?)?;
     let name = Role::Coordinator(1).server_name(authority.cluster());
     let node = authority.issue(Role::Node(NodeId::from_bits(7)))?;
-    let config = tls::client_config(&node, Purpose::Control.protocols(12))?;
+    let config = tls::client_config(&node, Purpose::Control.protocols(29))?;
     let socket = quinn::Endpoint::client(loopback())?;
     let connecting = socket.connect_with(config, server.local_address()?, &name)?;
     let incoming = server.accept().await.ok_or("the port is closed")?;
     let refusal = incoming.finish().await.err().ok_or("the client got in")?;
     let closed = connecting.await?.closed().await;
-    for reason in [refusal.to_string(), closed.to_string()] {
-        assert!(reason.contains("version 12 is too old"), "{reason}");
-    }
+    assert!(
+        matches!(refusal, crate::LinkError::OutdatedPeer { peer, .. } if peer == node.role()),
+        "{refusal}"
+    );
+    assert!(closed.to_string().contains("version 29 is too old (30 is the oldest supported)"), "{closed}");
     Ok(())
 }

@@ -7,7 +7,8 @@ use std::path::Path;
 use crate::authority::Authority;
 use crate::error::LinkError;
 use crate::files::{file_error, read_addresses, write_addresses, write_private};
-use crate::identity::{Identity, Role};
+use crate::identity::Identity;
+use crate::role::Role;
 use pomona_common::{ClusterId, NodeId, durable};
 
 #[derive(Clone)]

@@ -10,9 +10,9 @@ use tokio::net::UdpSocket;
 use crate::authority::Authority;
 use crate::endpoint::{Accepted, Endpoint};
 use crate::error::LinkError;
-use crate::identity::Role;
 use crate::matrix::loopback;
 use crate::purpose::Purpose;
+use crate::role::Role;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Direction {

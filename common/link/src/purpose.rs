@@ -1,8 +1,13 @@
 //! Kinds of connections, and their protocol names and versions in the handshake.
 
-use pomona_common::protocol_versions::{OLDEST_PROTOCOL, PROTOCOL};
+use pomona_common::protocol::PROTOCOL;
 
-use crate::identity::Role;
+use crate::error::LinkError;
+use crate::farewell;
+use crate::role::Role;
+
+/// Ends the reason with which every version closes the connection of a peer that is too old.
+pub(crate) const UPDATE_THE_OLDER: &str = "update pomona on the older machine";
 
 /// Kind of a connection. Each has its own, so that bulk data never shares a flow-control
 /// window with a token stream.
@@ -65,11 +70,11 @@ impl Purpose {
         }
     }
 
-    /// Protocol version of the first release.
+    /// The oldest version that gets a session.
     const fn oldest(self) -> u16 {
         match self {
-            Purpose::Control => OLDEST_PROTOCOL,
-            Purpose::Raft => pomona_wire::stored::FIRST_RELEASED as u16,
+            Purpose::Control => PROTOCOL,
+            Purpose::Raft => pomona_wire::stored::OLDEST_PEER as u16,
             Purpose::Join
             | Purpose::Renew
             | Purpose::Weights
@@ -79,15 +84,22 @@ impl Purpose {
         }
     }
 
-    /// Refuses a version from before the first release, with a reason that both ends can show.
-    pub(crate) fn check_version(self, version: u16) -> Result<(), String> {
+    /// Closes the connection with a peer whose version is too old, and tells it why.
+    pub(crate) fn check_version(
+        self,
+        version: u16,
+        connection: &quinn::Connection,
+        peer: Role,
+    ) -> Result<(), LinkError> {
         let (name, oldest) = (self.name(), self.oldest());
-        if version < oldest {
-            return Err(format!(
-                "{name} version {version} is too old ({oldest} is the oldest supported): update pomona on the older machine"
-            ));
+        if version >= oldest {
+            return Ok(());
         }
-        Ok(())
+        let why = format!(
+            "{name} version {version} is too old ({oldest} is the oldest supported): {UPDATE_THE_OLDER}"
+        );
+        farewell::close(connection, 1, why.as_bytes());
+        Err(LinkError::OutdatedPeer { address: connection.remote_address(), peer })
     }
 
     const fn newest(self) -> u16 {

@@ -10,9 +10,10 @@ use rcgen::{KeyPair, PublicKeyData, SigningKey};
 use ring::signature;
 
 use crate::error::{LinkError, certificate_error};
-use crate::identity::{Identity, Role};
+use crate::identity::Identity;
 use crate::public_key::fingerprint_of;
 use crate::purpose::Purpose;
+use crate::role::Role;
 use crate::tls;
 use crate::unauthenticated::{EXCHANGE_TIMEOUT, IncomingExchange, UnauthenticatedExchange, exporter};
 

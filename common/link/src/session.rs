@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::error::LinkError;
 use crate::identity::Peer;
-use crate::purpose::Purpose;
+use crate::purpose::{Purpose, UPDATE_THE_OLDER};
 use crate::{farewell, window};
 
 /// Opening a stream waits at most this long for the peer to allow one more.
@@ -140,17 +140,9 @@ impl Session {
         self.purpose
     }
 
-    /// Version of the protocol that both ends know.
+    /// The version that both ends know. Between coordinators it is the stored version that both read.
     pub fn version(&self) -> u16 {
         self.version
-    }
-
-    /// A message as a frame in the shape that the peer reads, for [`FrameSender::send_owned`].
-    ///
-    /// # Errors
-    /// The message is too long, or is a request that needs a newer peer.
-    pub fn encode(&self, message: &impl Message) -> Result<Vec<u8>, WireError> {
-        pomona_wire::encode_for(message, self.version)
     }
 
     /// Opens a stream. The peer learns of it with the first frame.
@@ -162,7 +154,7 @@ impl Session {
             .await
             .map_err(|_| LinkError::Deadline(OPEN_TIMEOUT))?;
         let (send, receive) = opened.map_err(closed)?;
-        Ok((FrameSender::new(send, self.version), FrameReceiver::new(receive)))
+        Ok((FrameSender::new(send), FrameReceiver::new(receive)))
     }
 
     /// Sends one request on a new stream, and returns all bytes of the answer. The caller sets the deadline.
@@ -182,7 +174,7 @@ impl Session {
     /// The session has ended.
     pub async fn accept(&self) -> Result<(FrameSender, FrameReceiver), LinkError> {
         let (send, receive) = self.connection.accept_bi().await.map_err(closed)?;
-        Ok((FrameSender::new(send, self.version), FrameReceiver::new(receive)))
+        Ok((FrameSender::new(send), FrameReceiver::new(receive)))
     }
 
     /// Waits for the end of the session.
@@ -218,11 +210,19 @@ impl Session {
         self.connection.close_reason().as_ref().is_some_and(is_about_validity)
     }
 
+    /// Whether the peer has refused this side's version. It does so only after the dial has succeeded.
+    pub fn has_ended_as_outdated(&self) -> bool {
+        matches!(
+            self.connection.close_reason(),
+            Some(quinn::ConnectionError::ApplicationClosed(close)) if close.reason.ends_with(UPDATE_THE_OLDER.as_bytes())
+        )
+    }
+
     /// The code with which the peer has closed this session, if it is one to act on.
     pub fn close_code(&self) -> Option<crate::CloseCode> {
         match self.connection.close_reason()? {
             quinn::ConnectionError::ApplicationClosed(close) => {
-                crate::CloseCode::decode(close.error_code.into_inner(), &close.reason)
+                crate::CloseCode::decode(close.error_code.into_inner())
             }
             _ => None,
         }
@@ -244,42 +244,27 @@ impl Session {
 #[derive(Debug)]
 pub struct FrameSender {
     inner: quinn::SendStream,
-    version: u16,
     finished: bool,
 }
 
 impl FrameSender {
-    pub(crate) fn new(inner: quinn::SendStream, version: u16) -> Self {
-        Self { inner, version, finished: false }
+    pub(crate) fn new(inner: quinn::SendStream) -> Self {
+        Self { inner, finished: false }
     }
 
-    /// Sends one frame, or nothing if the message is newer than the peer's protocol version. Such messages are notices
-    /// that the peer can do without.
+    /// Sends one frame.
     ///
     /// # Errors
     /// The peer stopped the stream, is stuck, or the session has ended.
     pub async fn send<M: Message>(&mut self, message: &M) -> Result<(), LinkError> {
-        if !self.knows(message) {
-            return Ok(());
-        }
-        let frame = pomona_wire::encode_for(message, self.version)?;
+        let frame = pomona_wire::encode(message)?;
         self.send_bytes(&frame).await
-    }
-
-    /// Version of the protocol that both speak.
-    pub fn version(&self) -> u16 {
-        self.version
     }
 
     /// Lets the session's other streams send first.
     pub fn lower_priority(&self) {
         // Fails only when the stream has ended already.
         let _ = self.inner.set_priority(-1);
-    }
-
-    /// Whether the peer's version has this message.
-    pub fn knows<M: Message>(&self, message: &M) -> bool {
-        message.since().is_none_or(|since| since <= self.version)
     }
 
     /// Sends bytes that are framed already.

@@ -18,9 +18,10 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use pomona_common::{ClusterId, KeyPrint, Line, limits};
 
 use crate::error::LinkError;
-use crate::identity::{Identity, Peer, Role, Standing};
+use crate::identity::{Identity, Peer, Standing};
 use crate::public_key::key_print;
 use crate::purpose::Purpose;
+use crate::role::Role;
 use crate::timers::{DIALLER_KEEP_ALIVE, LISTENER_KEEP_ALIVE};
 use crate::window::Windows;
 

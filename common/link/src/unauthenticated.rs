@@ -9,7 +9,7 @@ use pomona_wire::Message;
 use crate::dial::{client_socket, connect};
 use crate::error::LinkError;
 use crate::farewell;
-use crate::identity::Role;
+use crate::role::Role;
 use crate::send_probe::any_port_toward;
 use crate::session::{FrameReceiver, FrameSender, closed};
 
@@ -40,7 +40,7 @@ impl UnauthenticatedExchange {
     /// Sends the request and gives the answer.
     pub(crate) async fn send_request<Q: Message, A: Message>(&self, request: &Q) -> Result<A, LinkError> {
         let (send, receive) = self.connection.open_bi().await.map_err(closed)?;
-        let (mut send, mut receive) = (FrameSender::new(send, 1), FrameReceiver::new(receive));
+        let (mut send, mut receive) = (FrameSender::new(send), FrameReceiver::new(receive));
         send.send(request).await?;
         send.finish();
         receive.expect(EXCHANGE_TIMEOUT).await
@@ -77,7 +77,7 @@ impl IncomingExchange {
                 .await
                 .map_err(|_| LinkError::Deadline(REQUEST_TIMEOUT))?
                 .map_err(closed)?;
-            let (mut send, mut receive) = (FrameSender::new(send, 1), FrameReceiver::new(receive));
+            let (mut send, mut receive) = (FrameSender::new(send), FrameReceiver::new(receive));
             let request: Q = receive.expect(REQUEST_TIMEOUT).await?;
             let answer = decide(request, exporter(&self.connection, label)?).await;
             send.send(&answer).await?;

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{ClusterId, Failure, NodeId};
 use pomona_link::{Accepted, Authority, CloseCode, Dialler, Endpoint, LinkError, Purpose, Role};
 
@@ -140,60 +139,11 @@ async fn a_session_with_the_wrong_role_or_cluster_is_refused() {
     }
 }
 
-/// A cluster is updated one machine after the other: both ends speak what both know, and a peer is
-/// not sent what it does not know.
 #[tokio::test]
-async fn peers_negotiate_the_older_protocol_version() {
-    let (_folder, authority) = authority(1);
-    let role = Role::Node(NodeId::from_bits(7));
-    for (newest_server, newest_client, both) in
-        [(13, u16::MAX, 13), (u16::MAX, 13, 13), (u16::MAX, u16::MAX, PROTOCOL)]
-    {
-        let coordinator = authority.issue(Role::Coordinator(1)).unwrap();
-        let server = Endpoint::server(LOOPBACK.parse().unwrap(), coordinator).unwrap();
-        let server = server.speak_at_most(newest_server).unwrap();
-        let client = Endpoint::client(LOOPBACK.parse().unwrap(), authority.issue(role).unwrap()).unwrap();
-        let client = client.speak_at_most(newest_client).unwrap();
-        let address = server.local_address().unwrap();
-        let serve = async {
-            let Ok(Accepted::Session(session)) = server.accept().await.unwrap().finish().await else {
-                panic!("a member gets a session");
-            };
-            let (mut send, mut receive) = session.accept().await.unwrap();
-            let _: NodeMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
-            send.send(&CoordinatorMessage::Aliases(Box::default())).await.unwrap();
-            send.send(&CoordinatorMessage::Members(vec![])).await.unwrap();
-            send.finish();
-            session.ended().await;
-            session.version()
-        };
-        let ask = async {
-            let session = client.dial(address, Purpose::Control).await.unwrap();
-            let (mut send, mut receive) = session.open().await.unwrap();
-            send.send(&NodeMessage::Store { models: vec![] }).await.unwrap();
-            let mut received = Vec::new();
-            while let Some(message) = receive.next::<CoordinatorMessage>().await.unwrap() {
-                received.push(message);
-            }
-            session.close("done");
-            (session.version(), received)
-        };
-        let (server_speaks, (client_speaks, received)) = tokio::join!(serve, ask);
-        assert_eq!((server_speaks, client_speaks), (both, both));
-        assert_eq!(
-            received.contains(&CoordinatorMessage::Aliases(Box::default())),
-            both >= 15,
-            "{received:?}"
-        );
-        assert!(received.contains(&CoordinatorMessage::Members(vec![])));
-    }
-}
-
-#[tokio::test]
-async fn prerelease_server_is_refused() {
+async fn an_outdated_server_is_refused() {
     let (_folder, authority) = authority(1);
     let node = Role::Node(NodeId::from_bits(7));
-    for (role, purpose, version) in [(node, Purpose::Control, 12), (Role::Coordinator(2), Purpose::Raft, 11)]
+    for (role, purpose, version) in [(node, Purpose::Control, 29), (Role::Coordinator(2), Purpose::Raft, 22)]
     {
         let coordinator = authority.issue(Role::Coordinator(1)).unwrap();
         let server = Endpoint::server(LOOPBACK.parse().unwrap(), coordinator).unwrap();
@@ -203,8 +153,8 @@ async fn prerelease_server_is_refused() {
         let accepted = async { server.accept().await.unwrap().finish().await.is_ok() };
         let (accepted, dialled) = tokio::join!(accepted, client.dial(address, purpose));
         assert!(!accepted);
-        let reason = dialled.unwrap_err().to_string();
-        assert!(reason.contains(&format!("version {version} is too old")), "{reason}");
+        let error = dialled.unwrap_err();
+        assert!(matches!(error, LinkError::OutdatedPeer { peer: Role::Coordinator(1), .. }), "{error}");
     }
 }
 

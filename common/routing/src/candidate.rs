@@ -68,7 +68,7 @@ pub struct Candidate {
     pub has_just_filled: bool,
     /// Cached prefix of the prompt, as far as known (see [`Affinity`](crate::Affinity)).
     pub warm: PrefixHit,
-    /// `None` if it reports none for the model: an older node, or an adopted server.
+    /// `None` if it reports none for the model, as for an adopted server.
     pub speed: Option<ModelSpeed>,
     /// Fit of the request in its usable context.
     pub context: ContextFit,

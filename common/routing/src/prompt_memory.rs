@@ -28,7 +28,7 @@ impl PromptMemory {
     }
 
     /// Whether it would wait for the memory of running rows. These may include its own last turn, so its `cached` tokens
-    /// count once. Never at a node that reports no usable `context`: those before 0.3.0 count idle slabs as used.
+    /// count once. Never at a node that reports no usable `context`.
     pub fn would_wait(self, engine: &EngineReport, context: Option<u32>, cached: u32) -> bool {
         // Batch is preempted for other classes, so memory that it holds does not count.
         let holds_batch = engine.classes.get(&Class::Batch).is_some_and(|batch| batch.running > 0);

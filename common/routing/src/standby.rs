@@ -40,7 +40,7 @@ impl fmt::Display for NoCopy {
             Self::PrivateKey => "its API key is private or unknown",
             Self::NotVouched => "it came from the endpoint of a rented or unknown node",
             Self::OnBattery => "its machine runs on battery",
-            Self::HolderAbsent => "its machine is not connected, or runs an older version of Pomona",
+            Self::HolderAbsent => "its machine is not connected",
             Self::NoTarget => "no other rack machine can take it",
         })
     }

@@ -51,7 +51,7 @@ pub fn is_lost_compiler(message: &str) -> bool {
 }
 
 /// Whether an error of the GPU means that memory is lacking. The node reads that from the message, because engines
-/// report it as [`DeviceFault::Other`]: a node of 0.5.1 could not decode a further kind.
+/// report it as [`DeviceFault::Other`]: the engine's messages are frozen.
 pub fn is_out_of_memory(message: &str) -> bool {
     ["Insufficient Memory", "ErrorOutOfMemory", "out of memory"].iter().any(|mark| message.contains(mark))
 }

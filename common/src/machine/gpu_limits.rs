@@ -26,7 +26,7 @@ pub struct LengthLimit {
     /// Prompts of so many tokens, or more, are refused.
     pub tokens: u32,
     pub left_s: u64,
-    /// False if the limit has recurred after its expiry, and from nodes of 0.6.0.
+    /// False if the limit has recurred after its expiry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_first: bool,
     /// Tokens of the longest sequence that the node has finished with this model.

@@ -12,7 +12,7 @@ use crate::machine::report::EngineBuild;
 pub const DISABLE_VARIABLE: &str = "POMONA_ENGINE_DISABLE";
 /// Variable of the engine with the variants to use without a trial, on any chip.
 pub const FORCE_VARIABLE: &str = "POMONA_ENGINE_FORCE";
-/// With this variable the self-test prints lines of [`SelftestProgress`] before its result. Older engines ignore it.
+/// With this variable the self-test prints lines of [`SelftestProgress`] before its result.
 pub const PROGRESS_VARIABLE: &str = "POMONA_SELFTEST_PROGRESS";
 
 /// Variable of the engine with the names of the checks that [were wrong](KernelCheck::is_wrong), one on each line. The

@@ -8,27 +8,13 @@ use crate::policy::shedding::{ShedLevel, Shedding};
 /// Batch slots that a machine offers whatever else it does. Further, *overflow* slots use only idle capacity:
 /// memory that no conversation holds, steps without more urgent rows, and mains power.
 pub const GUARANTEED_BATCH_SLOTS: u32 = 10;
-/// Interactive slots by default before 0.7.0, when batch had [`GUARANTEED_BATCH_SLOTS`].
-const FORMER_INTERACTIVE_SLOTS: u32 = 16;
 /// Batch's default share of the time, with which people's answers keep about nine tenths of their speed.
 pub const BATCH_STEP_SHARE: u32 = 10;
-/// Batch's default share before 0.9.0.
-const FORMER_BATCH_STEP_SHARE: u32 = 100;
 
 /// What batch keeps at [`ShedLevel::Tighten`]: a quarter of its guaranteed slots and of its turns, and at most its
 /// default share of turns; a prefill chunk that takes a step about as long as one of decoding.
 const TIGHT_DIVISOR: u32 = 4;
 const TIGHT_PREFILL_CHUNK: u32 = 32;
-
-/// The built-in defaults of a node's version, the newest first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum KnobDefaults {
-    Current,
-    /// Batch had a turn in every step.
-    Before090,
-    /// The classes also had fewer slots.
-    Before070,
-}
 
 /// Knobs of one class on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,36 +148,6 @@ impl KnobSet {
             values.extend(named.map(|(name, value)| (format!("{class}.{name}"), value)));
         }
         values
-    }
-
-    /// Whether an older node's set is this one, but for built-in defaults that have changed since. Such a node does not
-    /// tell its defaults from equal values of its operator.
-    pub fn may_be_meant_by(&self, older: &Self, built_in: KnobDefaults) -> bool {
-        let mut meant = older.clone();
-        let renew = |theirs: &mut u32, own: u32, (former, default): (u32, u32)| {
-            if *theirs == former && own == default {
-                *theirs = default;
-            }
-        };
-
-        let Self { interactive, batch, .. } = Self::default();
-        if built_in >= KnobDefaults::Before090 {
-            renew(
-                &mut meant.batch.step_share,
-                self.batch.step_share,
-                (FORMER_BATCH_STEP_SHARE, batch.step_share),
-            );
-        }
-        if built_in >= KnobDefaults::Before070 {
-            let slots = (FORMER_INTERACTIVE_SLOTS, interactive.max_slots);
-            renew(&mut meant.interactive.max_slots, self.interactive.max_slots, slots);
-            renew(
-                &mut meant.batch.max_slots,
-                self.batch.max_slots,
-                (GUARANTEED_BATCH_SLOTS, batch.max_slots),
-            );
-        }
-        meant == *self
     }
 
     /// Every contradiction, in the user's terms.

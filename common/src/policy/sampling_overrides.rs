@@ -18,7 +18,7 @@ pub struct SamplingOverrides {
     /// Counts what a cluster has agreed on, from 1.
     pub version: u64,
     pub models: BTreeMap<ModelName, SamplingDefaults>,
-    /// Programs before 0.5.0 cannot decode a binary set that has any.
+    /// The binary form stores them as numbers among the sampling fields.
     pub efforts: BTreeMap<ModelName, Effort>,
 }
 
@@ -68,7 +68,7 @@ impl SamplingOverrides {
 /// The binary form. Its layout is positional, so an effort is one more number among its model's fields.
 type Fields = BTreeMap<ModelName, BTreeMap<String, f64>>;
 
-/// The JSON form, in which older programs skip the efforts.
+/// The JSON form.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "SamplingOverrides")]
 struct Json {

@@ -14,7 +14,7 @@ pub struct ProgressTimeouts {
     pub progress_s: u32,
     /// The same for batch answers, which pause when their machine is needed.
     pub batch_progress_s: u32,
-    /// Slowest prefill, in tokens a second, of targets that do not report it: adopted servers and older nodes.
+    /// Slowest prefill, in tokens a second, of targets that do not report it, such as adopted servers.
     pub min_prefill_tok_s: u32,
 }
 

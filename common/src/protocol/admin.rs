@@ -14,8 +14,6 @@ use serde::{Deserialize, Serialize};
 
 /// Most body bytes in one [`AdminFrame::Data`].
 pub const DATA_BYTES: usize = 64 * 1024;
-/// Longest response to an `AdminQuery`, in 0.2.0 too: the state of a cluster with hundreds of nodes.
-pub const MAX_QUERY_RESPONSE_BYTES: usize = 16 << 20;
 
 /// One HTTP request to the admin API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

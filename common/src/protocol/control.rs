@@ -25,11 +25,6 @@ use crate::policy::spending::{Account, Batch, Charged, Windows};
 use crate::policy::truncation::{LengthRefusals, Truncation};
 use crate::protocol::coordinator_facts::CoordinatorFacts;
 use crate::protocol::node_facts::NodeFacts;
-use crate::protocol_versions::{
-    ALIASES_SINCE, CONTEXTS_SINCE, EFFORTS_SINCE, EPOCHS_SINCE, FACTS_SINCE, KEYS_REQUIRED_SINCE,
-    KV_TRANSFERS_SINCE, LOAD_PROGRESS_SINCE, MODEL_VERSIONS_SINCE, SAMPLING_SINCE, SHARE_SINCE, SPEEDS_SINCE,
-    TRUNCATION_SINCE, TURNS_SINCE, VISION_SINCE,
-};
 use crate::store_key::StoreKey;
 use crate::unit::Watts;
 
@@ -90,7 +85,7 @@ pub enum NodeMessage {
     Versions(ModelName, Box<ModelVersions>),
     /// Refusals of long inputs that it knows, after each report while there are any.
     LengthRefusals(LengthRefusals),
-    /// Protocol version of its engine, which is a separate program; sent before each report.
+    /// Reserved: it is ignored, and keeps the positions of the later variants.
     EngineProtocol(u16),
     /// Speeds of its loaded models, before each report. They replace the earlier ones.
     ModelSpeeds(ModelSpeeds),
@@ -100,23 +95,6 @@ pub enum NodeMessage {
     /// own. This variant stays last, because serde numbers the variants after a skipped one differently when it reads.
     #[serde(skip)]
     Facts(Box<NodeFacts>),
-}
-
-impl NodeMessage {
-    /// First protocol version that knows it; `None` if all supported ones do.
-    pub fn since(&self) -> Option<u16> {
-        match self {
-            NodeMessage::Progress(_) => Some(LOAD_PROGRESS_SINCE),
-            NodeMessage::Capacity(_) => Some(CONTEXTS_SINCE),
-            NodeMessage::Versions(..) => Some(MODEL_VERSIONS_SINCE),
-            NodeMessage::LengthRefusals(_) => Some(TRUNCATION_SINCE),
-            NodeMessage::EngineProtocol(_) => Some(VISION_SINCE),
-            NodeMessage::ModelSpeeds(_) => Some(SPEEDS_SINCE),
-            NodeMessage::Declines(_) => Some(SHARE_SINCE),
-            NodeMessage::Facts(_) => Some(FACTS_SINCE),
-            _ => None,
-        }
-    }
 }
 
 /// Sent by the coordinator.
@@ -241,38 +219,6 @@ pub enum CoordinatorMessage {
     /// Sent after every change; they replace the earlier ones. It stays last, like [`NodeMessage::Facts`].
     #[serde(skip)]
     Facts(Box<CoordinatorFacts>),
-}
-
-impl CoordinatorMessage {
-    /// The message without the parts that a node of this protocol version cannot decode.
-    #[must_use]
-    pub fn for_protocol(mut self, version: u16) -> Self {
-        if let CoordinatorMessage::Sampling(set) = &mut self
-            && version < EFFORTS_SINCE
-        {
-            set.efforts.clear();
-        }
-        self
-    }
-
-    /// First protocol version that knows it; `None` if all supported ones do.
-    pub fn since(&self) -> Option<u16> {
-        match self {
-            CoordinatorMessage::Aliases(_) => Some(ALIASES_SINCE),
-            CoordinatorMessage::Kept { .. } => Some(TURNS_SINCE),
-            CoordinatorMessage::Facts(_) => Some(FACTS_SINCE),
-            CoordinatorMessage::Contexts(_) => Some(CONTEXTS_SINCE),
-            CoordinatorMessage::Sampling(set) if !set.efforts.is_empty() => Some(EFFORTS_SINCE),
-            CoordinatorMessage::Sampling(_) => Some(SAMPLING_SINCE),
-            CoordinatorMessage::Draining { .. } => Some(KV_TRANSFERS_SINCE),
-            CoordinatorMessage::KeysRequired(_) => Some(KEYS_REQUIRED_SINCE),
-            CoordinatorMessage::Epoch { .. } => Some(EPOCHS_SINCE),
-            CoordinatorMessage::Truncation(_) | CoordinatorMessage::LengthRefusals(_) => {
-                Some(TRUNCATION_SINCE)
-            }
-            _ => None,
-        }
-    }
 }
 
 /// Everything that turns text into token ids and back for one model.

@@ -22,7 +22,7 @@ pub struct CoordinatorFacts {
     /// The coordinators that share a working quorum with this one now, itself included. Empty if it is alone.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub quorum: BTreeSet<u64>,
-    /// Models with `--keep SECONDS`, which never become dormant. Coordinators before 0.10.0 send none.
+    /// Models with `--keep SECONDS`, which never become dormant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timed: Option<BTreeSet<ModelName>>,
     /// For each copy that this coordinator wants the node to make, whether it may run now. One that none allows pauses.

@@ -80,7 +80,7 @@ pub enum EngineCommand {
     TuningFolder(String),
     /// Whether the machine's power allows tuning now. It does not until this is sent.
     MayTune(bool),
-    /// Asks for [`EngineEvent::Speeds`]. An engine never sends them unasked, because an older node cannot read them.
+    /// Asks for [`EngineEvent::Speeds`].
     ReportSpeeds,
     /// Sent just before the start of a sequence whose prompt several nodes prefill.
     FetchStages {

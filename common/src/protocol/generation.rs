@@ -6,10 +6,6 @@ use crate::failure::Failure;
 use crate::id::{ModelName, NodeId};
 use crate::policy::cloud::CloudName;
 use crate::protocol::prefill::PrefillProgress;
-use crate::protocol_versions::{
-    CONTEXTS_SINCE, ENCODINGS_SINCE, GRAMMARS_SINCE, LOOP_GUARD_SINCE, PARKING_SINCE, PREFILLS_SINCE,
-    PROMPT_LOGPROBS_SINCE, REUSE_SINCE, STAGES_SINCE, STEP_FAILURES_SINCE,
-};
 use crate::request::encoding::Vectors;
 use crate::request::text_request::TextPart;
 
@@ -178,7 +174,7 @@ impl Reuse {
 /// Energy used for one answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Energy {
-    /// Its share of the machine's energy while it held a slot. Up to 0.5.0: power at the end, times the engine's time.
+    /// Its share of the machine's energy while it held a slot.
     pub joules: f64,
     /// Source of the power reading; `scripted` is no measurement.
     pub source: String,
@@ -200,24 +196,5 @@ impl GenerationEvent {
     /// Whether it shows that an engine has given the request a slot, so that it is no longer parked.
     pub const fn is_from_engine(&self) -> bool {
         !matches!(self, Self::Parked { .. } | Self::GrantedBy(_) | Self::GrantedByCloud(_) | Self::Failed(_))
-    }
-
-    /// First protocol version that knows it; `None` if all supported ones do.
-    pub fn since(&self) -> Option<u16> {
-        match self {
-            GenerationEvent::Progress | GenerationEvent::Failed(Failure::ContextExceeded { .. }) => {
-                Some(CONTEXTS_SINCE)
-            }
-            GenerationEvent::Vectors(_) => Some(ENCODINGS_SINCE),
-            GenerationEvent::Reuse(_) => Some(REUSE_SINCE),
-            GenerationEvent::Failed(Failure::StepFailed { .. }) => Some(STEP_FAILURES_SINCE),
-            GenerationEvent::Looped { .. } => Some(LOOP_GUARD_SINCE),
-            GenerationEvent::AwaitsStages => Some(STAGES_SINCE),
-            GenerationEvent::Prefill { .. } => Some(PREFILLS_SINCE),
-            GenerationEvent::Parked { .. } => Some(PARKING_SINCE),
-            GenerationEvent::Prompt(_) => Some(PROMPT_LOGPROBS_SINCE),
-            GenerationEvent::Part(_) => Some(GRAMMARS_SINCE),
-            _ => None,
-        }
     }
 }

@@ -1,5 +1,5 @@
 //! Where the hub publishes a stored model's files. A pull keeps the record beside the model, and a node sends it after
-//! the [manifest](super::weights::Manifest). Older nodes do not read that far.
+//! the [manifest](super::weights::Manifest).
 
 use std::collections::BTreeMap;
 

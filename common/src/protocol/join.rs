@@ -20,18 +20,37 @@ pub const DUPLICATE: &str = "another process uses this node's identity";
 pub const DUPLICATE_CAUSE: &str = "most likely a state folder was copied, as Migration Assistant does";
 /// The remedy for [`DUPLICATE`]. It says "the copy", not "here": whichever machine connects second is refused.
 pub const DUPLICATE_REMEDY: &str = "run `pomona leave --force` on the copy, and then the line that `pomona token create` prints on an operator's machine";
+/// Why a coordinator has refused this machine's version.
+pub const OUTDATED: &str = "this machine's Pomona is too old for that one's";
+/// Why this machine has refused another one's version.
+pub const PEER_OUTDATED: &str = "its Pomona is too old for this machine's";
+/// The remedy for another machine that is too old. `pomona update` waits for a cluster, which that machine lacks.
+pub const UPDATE_REMEDY: &str = "stop Pomona there, run the new `install.sh`, and start it again";
 /// Ends the refusals of a node without approval, in every version.
 const APPROVE_COMMAND: &str = "`pomona node approve`";
 
-/// Why coordinators refuse a node. Their frames have no field for a code, so the words stand for one.
+/// Why a node gets no session. The frames have no field for a code, so the words stand for one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeRefusal {
     Revoked,
     Unapproved,
     Duplicate,
+    /// The node is too old for the coordinator.
+    Outdated,
+    /// The coordinator is too old for the node.
+    CoordinatorOutdated,
 }
 
 impl NodeRefusal {
+    /// The cause and the remedy of a refusal that an update mends.
+    pub const fn of_versions(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::Outdated => Some((OUTDATED, "run `pomona update PACKAGE` here")),
+            Self::CoordinatorOutdated => Some((PEER_OUTDATED, UPDATE_REMEDY)),
+            Self::Revoked | Self::Unapproved | Self::Duplicate => None,
+        }
+    }
+
     /// Finds a refusal in an error, which other processes may have added to.
     pub fn in_message(message: &str) -> Option<Self> {
         if message.contains(REVOKED) {
@@ -40,6 +59,10 @@ impl NodeRefusal {
             Some(Self::Unapproved)
         } else if message.contains(DUPLICATE) {
             Some(Self::Duplicate)
+        } else if message.contains(OUTDATED) {
+            Some(Self::Outdated)
+        } else if message.contains(PEER_OUTDATED) {
+            Some(Self::CoordinatorOutdated)
         } else {
             None
         }

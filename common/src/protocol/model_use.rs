@@ -13,11 +13,9 @@ pub struct ModelUse {
     /// Seconds since its last request ended, or since its load.
     pub idle_s: u64,
     /// Whether batch jobs have used the model, and no other request has within the time that counts for `class`.
-    /// Nodes before 0.9.0 never say so.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_only_jobs: bool,
     /// Seconds for which the model has had interactive or background requests without a break.
-    /// Nodes before 0.9.0 send none.
     #[serde(skip_serializing_if = "is_zero")]
     pub busy_s: u64,
 }

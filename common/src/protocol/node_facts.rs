@@ -53,7 +53,7 @@ pub struct NodeFacts {
     /// While it refuses requests for lack of slots: the callers with the most requests of that class, and their numbers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub busiest_callers: Vec<(CallerId, u32)>,
-    /// The node's built-in default of `batch.step_share`. Nodes before 0.9.0 send none, and have another default.
+    /// The node's built-in default of `batch.step_share`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_step_share: Option<u32>,
     /// The latest position, with its epoch, of the API keys that the node has. It ignores keys from earlier positions.
@@ -79,7 +79,7 @@ pub struct NodeFacts {
     pub folder_problem: Option<FolderProblem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub illness: Option<Illness>,
-    /// Decides the first role of a node that joins without a token. Nodes up to 0.9.0 do not say.
+    /// Decides the first role of a node that joins without a token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_battery: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]

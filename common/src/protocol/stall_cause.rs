@@ -4,8 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::machine::conditions::{PRESSURE_HYSTERESIS, PRESSURE_MAX};
-use crate::machine::report::NodeReport;
 use crate::policy::shedding::ShedLevel;
 use crate::unit::Watts;
 
@@ -38,25 +36,6 @@ impl StallCause {
             return Some(Self::Shedding);
         }
         Some(Self::PowerBudget { budget: spent_budget?, draw })
-    }
-
-    /// Guesses from its report for a node up to 0.5.0, which names no cause.
-    pub fn guess(report: &NodeReport, shed_level: ShedLevel, budget: Option<Watts>) -> Option<Self> {
-        if report.engine.as_ref()?.standing() == 0 {
-            return None;
-        }
-
-        let machine = &report.machine;
-        let budget = budget.filter(|_| !machine.conditions.activity.is_unattended());
-        let draw = machine.power.value();
-        let is_over_budget = draw.zip(budget).is_some_and(|(draw, budget)| draw > budget);
-
-        // A shortage lasts into the band below the limit. That band is blamed only where no other cause shows.
-        let has_other_cause = is_over_budget || shed_level >= ShedLevel::Pause;
-        let limit = if has_other_cause { PRESSURE_MAX } else { PRESSURE_MAX - PRESSURE_HYSTERESIS };
-        let is_short_of_memory = machine.pressure.value().is_some_and(|percent| percent.get() > limit);
-
-        Self::of(is_short_of_memory, shed_level, budget, draw)
     }
 
     /// Its value of the label `reason` in metrics.
@@ -92,9 +71,6 @@ impl fmt::Display for StallCause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::report::{ClassReport, EngineReport};
-    use crate::unit::{Percent, Reading};
-    use crate::{Class, EngineKnobs};
 
     const BUDGET: Option<Watts> = Some(Watts(45.0));
 
@@ -120,35 +96,5 @@ mod tests {
         for draw in [Some(Watts(44.0)), None] {
             assert_eq!(sentence(draw), "it is cooling down to its power budget of 45 W");
         }
-    }
-
-    #[test]
-    fn the_guess_for_an_older_node_follows_its_readings() {
-        for (watts, pressure, shed_level, budget, expected) in [
-            (5.0, 90.0, ShedLevel::Normal, BUDGET, Some("memory")),
-            (5.0, 75.0, ShedLevel::Normal, BUDGET, Some("memory")),
-            (60.0, 75.0, ShedLevel::Normal, BUDGET, Some("power")),
-            (44.0, 10.0, ShedLevel::Hold, BUDGET, Some("power")),
-            (5.0, 75.0, ShedLevel::Pause, BUDGET, Some("shedding")),
-            (60.0, 10.0, ShedLevel::Normal, None, None),
-        ] {
-            let cause = StallCause::guess(&stalled_report(watts, pressure), shed_level, budget);
-            assert_eq!(cause.map(StallCause::label), expected, "{watts} W, {pressure} %, {shed_level}");
-        }
-
-        let idle = NodeReport { engine: Some(EngineReport::default()), ..stalled_report(5.0, 10.0) };
-        assert_eq!(StallCause::guess(&idle, ShedLevel::Normal, BUDGET), None);
-    }
-
-    fn stalled_report(watts: f32, pressure: f32) -> NodeReport {
-        let engine = EngineReport {
-            knobs: EngineKnobs::default().paced(0),
-            classes: [(Class::Batch, ClassReport { waiting: 1, ..ClassReport::default() })].into(),
-            ..EngineReport::default()
-        };
-        let mut report = NodeReport { engine: Some(engine), ..NodeReport::default() };
-        report.machine.power = Reading::Measured(Watts(watts));
-        report.machine.pressure = Reading::Measured(Percent(pressure));
-        report
     }
 }

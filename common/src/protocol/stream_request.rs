@@ -7,10 +7,6 @@ use crate::protocol::blobs::BlobRequest;
 use crate::protocol::kv_permit::{KvPermit, KvRequest};
 use crate::protocol::store::StoreRequest;
 use crate::protocol::trial::Trial;
-use crate::protocol_versions::{
-    ADMIN_CALLS_SINCE, ADMIN_QUERIES_SINCE, BATCH_CALLS_SINCE, BLOBS_SINCE, KV_TRANSFERS_SINCE,
-    OLDEST_PROTOCOL, SAMPLING_SINCE, STORE_REQUESTS_SINCE, TRIALS_SINCE, USAGE_SINCE, VISION_SINCE,
-};
 use crate::request::Request;
 use crate::request::text_request::TextRequest;
 
@@ -24,8 +20,6 @@ pub enum StreamRequest {
     Spill(Box<TextRequest>),
     /// Send what tokenising for this model needs: one [`TextBundle`](super::control::TextBundle) follows.
     FetchText(ModelName),
-    /// Show what is at this path of the admin API: a status of two bytes and the body follow.
-    AdminQuery(String),
     /// Send the usage records after this cursor: a page of the journal follows, as JSON.
     FetchUsage(String),
     /// Begin, renew or end a trial. One byte follows: 0 if another trial runs there, else 1.
@@ -46,23 +40,4 @@ pub enum StreamRequest {
     Blob(Box<BlobRequest>),
     /// Send how the model takes images: its [`VisionSpec`](crate::vision::VisionSpec) follows, or `None` if it is blind.
     FetchVision(ModelName),
-}
-
-impl StreamRequest {
-    /// First protocol version that knows it. `pomona-wire` translates `Run` and `Spill` for 0.3.0 and older.
-    pub fn since(&self) -> u16 {
-        match self {
-            StreamRequest::Run(_) | StreamRequest::Spill(_) | StreamRequest::FetchText(_) => OLDEST_PROTOCOL,
-            StreamRequest::AdminQuery(_) => ADMIN_QUERIES_SINCE,
-            StreamRequest::FetchUsage(_) => USAGE_SINCE,
-            StreamRequest::TryKnobs(_) => TRIALS_SINCE,
-            StreamRequest::Store(_) => STORE_REQUESTS_SINCE,
-            StreamRequest::FetchSampling(_) => SAMPLING_SINCE,
-            StreamRequest::Admin(_) => ADMIN_CALLS_SINCE,
-            StreamRequest::Batch(_) => BATCH_CALLS_SINCE,
-            StreamRequest::PermitKv(_) | StreamRequest::ExpectKv(_) => KV_TRANSFERS_SINCE,
-            StreamRequest::Blob(_) => BLOBS_SINCE,
-            StreamRequest::FetchVision(_) => VISION_SINCE,
-        }
-    }
 }

@@ -54,7 +54,7 @@ pub struct TrialNode {
     pub version: String,
     pub is_shedding: bool,
     pub report: Arc<NodeReport>,
-    /// Speed of the trial's model; coordinators up to 0.5.0 send none.
+    /// Speed of the trial's model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub speed: Option<ModelSpeed>,
 }

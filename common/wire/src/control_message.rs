@@ -16,14 +16,9 @@ macro_rules! control_message {
         impl Message for $type {
             const KIND: u8 = $kind;
             const VERSION: u8 = $version;
-            const OLDEST: u8 = $version;
             const LIMIT: usize = limits::CONTROL_FRAME_BYTES;
 
-            fn since(&self) -> Option<u16> {
-                $type::since(self)
-            }
-
-            fn encode_payload(&self, _protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
+            fn encode_payload(&self, frame: &mut Vec<u8>) -> Result<(), WireError> {
                 let $type::Facts(facts) = self else {
                     return positional::encode(self, frame);
                 };

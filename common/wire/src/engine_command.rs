@@ -3,15 +3,14 @@
 use pomona_common::Request;
 use pomona_common::protocol::engine::EngineCommand;
 
-use crate::error::{WireError, check_needs};
-use crate::legacy::{self, Release};
+use crate::error::WireError;
 use crate::named;
 use crate::positional::tagged;
 
 /// Followed by the sequence in eight little-endian bytes, so that a request that cannot be read can still be failed.
 const START: u8 = 23;
 
-// The gaps are the tag above, and those of starts up to 0.3.0.
+// The gaps are the tag above, and tags that are never used again.
 tagged! {
     EngineCommand except EngineCommand::Start { .. },
     0 => Load { model, folder },
@@ -36,25 +35,15 @@ tagged! {
     27 => MemoryShare(percent),
 }
 
-pub(crate) fn encode(command: &EngineCommand, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
+pub(crate) fn encode(command: &EngineCommand, frame: &mut Vec<u8>) -> Result<(), WireError> {
     let EngineCommand::Start { sequence, request } = command else {
         return encode_tagged(command, frame);
     };
-    let encoded = match Release::of(protocol) {
-        Some(_) => legacy::encode_start(*sequence, request, frame),
-        None => check_needs(request, protocol).and_then(|()| encode_start(*sequence, request, frame)),
-    };
-    encoded.map_err(|error| error.of_sequence(*sequence))
+    encode_start(*sequence, request, frame).map_err(|error| error.of_sequence(*sequence))
 }
 
 pub(crate) fn decode(tag: u8, fields: &[u8]) -> Result<EngineCommand, WireError> {
-    if tag == START {
-        return decode_start(fields);
-    }
-    match decode_tagged(tag, fields)? {
-        Some(command) => Ok(command),
-        None => legacy::decode_start(tag, fields),
-    }
+    if tag == START { decode_start(fields) } else { decode_tagged(tag, fields) }
 }
 
 fn encode_start(sequence: u64, request: &Request, frame: &mut Vec<u8>) -> Result<(), WireError> {

@@ -1,7 +1,6 @@
 //! Errors of frames and stored values.
 
-use pomona_common::protocol_versions::{STAGES_SINCE, VISION_SINCE};
-use pomona_common::{Failure, ModelName, Request, Task};
+use pomona_common::{Failure, ModelName};
 
 /// A frame that cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -20,20 +19,12 @@ pub enum WireError {
         want: u8,
     },
     /// Made by a newer program.
-    #[error("frame version {got} is newer than {known}, update this program")]
+    #[error("version {got} is not {known}, which this program reads: update it")]
     Version {
         /// Version in the frame.
         got: u8,
         /// Newest version known here.
         known: u8,
-    },
-    /// Made by a program that is too old.
-    #[error("frame version {got} is older than {oldest}, update the program at the other end")]
-    OldFrame {
-        /// Version in the frame.
-        got: u8,
-        /// Oldest version known here.
-        oldest: u8,
     },
     /// Stored by a program that is too old.
     #[error(
@@ -61,7 +52,7 @@ pub enum WireError {
     /// The message cannot be encoded.
     #[error("message does not encode")]
     Encode(#[source] bincode::error::EncodeError),
-    /// The frame's request cannot be used, or cannot be expressed for the peer. Other frames are not affected.
+    /// The frame's request cannot be used. Other frames are not affected.
     #[error("{failure}")]
     Refused {
         /// The sequence that an engine was to start.
@@ -102,22 +93,4 @@ pub(crate) fn too_old_for(model: &ModelName, need: &str) -> Failure {
         "its nodes or the coordinator are too old for {need}: `pomona doctor` names the machines to update"
     );
     Failure::not_loaded(model, detail)
-}
-
-/// Refuses a request with a need that came after this version of the protocol.
-pub(crate) fn check_needs(request: &Request, protocol: u16) -> Result<(), WireError> {
-    unmet_need(request, protocol).map_or(Ok(()), |failure| Err(WireError::refused(failure)))
-}
-
-/// Why a peer or engine with this version of the protocol cannot take a request's images or task, if so.
-pub fn unmet_need(request: &Request, protocol: u16) -> Option<Failure> {
-    if !request.images.is_empty() && protocol < VISION_SINCE {
-        return Some(Failure::too_old_for_images(&request.model, &[]));
-    }
-    let is_new_task = matches!(request.task, Task::Copy { .. } | Task::Stage(_));
-    (is_new_task && protocol < STAGES_SINCE).then(|| too_old_for_task(&request.model, &request.task))
-}
-
-pub(crate) fn too_old_for_task(model: &ModelName, task: &Task) -> Failure {
-    too_old_for(model, &format!("`{}`", task.name()))
 }

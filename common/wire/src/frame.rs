@@ -2,29 +2,19 @@
 
 use std::io::{Read, Write};
 
-use pomona_common::protocol_versions::PROTOCOL;
-
 use crate::error::WireError;
 use crate::message::Message;
 
 /// Bytes before the payload.
 pub const HEADER_BYTES: usize = 6;
 
-/// A message as one frame of the current protocol.
+/// A message as one frame.
 ///
 /// # Errors
 /// The message exceeds its kind's limit or cannot be encoded.
 pub fn encode<M: Message>(message: &M) -> Result<Vec<u8>, WireError> {
-    encode_for(message, PROTOCOL)
-}
-
-/// A message as one frame, in the shape that a peer with this version of the protocol reads.
-///
-/// # Errors
-/// As [`encode`], or [`WireError::Refused`] for a request that needs a newer peer.
-pub fn encode_for<M: Message>(message: &M, protocol: u16) -> Result<Vec<u8>, WireError> {
     let mut frame = vec![0, 0, 0, 0, M::KIND, M::VERSION];
-    message.encode_payload(protocol, &mut frame)?;
+    message.encode_payload(&mut frame)?;
     let len = frame.len() - 4;
     if frame.len() - HEADER_BYTES > M::LIMIT {
         return Err(WireError::TooLong { len, limit: M::LIMIT });
@@ -51,7 +41,7 @@ pub fn body_len<M: Message>(length: [u8; 4]) -> Result<usize, WireError> {
 /// Decodes what followed the four length bytes.
 ///
 /// # Errors
-/// Wrong kind, newer version, or a payload that is not a message.
+/// Wrong kind, another version, or a payload that is not a message.
 pub fn decode_body<M: Message>(body: &[u8]) -> Result<M, WireError> {
     let [kind, version, payload @ ..] = body else {
         return Err(WireError::Truncated);
@@ -59,10 +49,7 @@ pub fn decode_body<M: Message>(body: &[u8]) -> Result<M, WireError> {
     if *kind != M::KIND {
         return Err(WireError::Kind { got: *kind, want: M::KIND });
     }
-    if *version < M::OLDEST {
-        return Err(WireError::OldFrame { got: *version, oldest: M::OLDEST });
-    }
-    if *version > M::VERSION {
+    if *version != M::VERSION {
         return Err(WireError::Version { got: *version, known: M::VERSION });
     }
     M::decode_payload(payload)

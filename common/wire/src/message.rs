@@ -21,21 +21,14 @@ pub trait Message: Sized {
     const KIND: u8;
     /// Version of the encoding; raised when old bytes would decode differently.
     const VERSION: u8;
-    /// Oldest version that is still understood.
-    const OLDEST: u8;
     /// Longest frame, header excluded from the count.
     const LIMIT: usize;
 
-    /// Protocol version that a peer needs for this message; `None` if every peer may be sent it.
-    fn since(&self) -> Option<u16> {
-        None
-    }
-
-    /// Appends the payload for a peer with this version of the protocol.
+    /// Appends the payload.
     ///
     /// # Errors
     /// [`WireError::Encode`] or [`WireError::Refused`].
-    fn encode_payload(&self, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError>;
+    fn encode_payload(&self, frame: &mut Vec<u8>) -> Result<(), WireError>;
 
     /// Decodes the payload under this kind's limit.
     ///
@@ -44,20 +37,15 @@ pub trait Message: Sized {
     fn decode_payload(payload: &[u8]) -> Result<Self, WireError>;
 }
 
-/// Declares a message whose payload is its derived bincode, the same for every peer.
+/// Declares a message whose payload is its derived bincode.
 macro_rules! message {
-    ($type:ty, kind $kind:literal, versions $oldest:literal to $version:literal, limit $limit:expr $(, since $since:expr)?) => {
+    ($type:ty, kind $kind:literal, limit $limit:expr) => {
         impl Message for $type {
             const KIND: u8 = $kind;
-            const VERSION: u8 = $version;
-            const OLDEST: u8 = $oldest;
+            const VERSION: u8 = 1;
             const LIMIT: usize = $limit;
 
-            $(fn since(&self) -> Option<u16> {
-                $since(self)
-            })?
-
-            fn encode_payload(&self, _protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
+            fn encode_payload(&self, frame: &mut Vec<u8>) -> Result<(), WireError> {
                 positional::encode(self, frame)
             }
 
@@ -74,11 +62,10 @@ macro_rules! request_message {
         impl Message for $type {
             const KIND: u8 = $kind;
             const VERSION: u8 = 1;
-            const OLDEST: u8 = 1;
             const LIMIT: usize = limits::REQUEST_FRAME_BYTES;
 
-            fn encode_payload(&self, protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
-                $module::encode(self, protocol, frame)
+            fn encode_payload(&self, frame: &mut Vec<u8>) -> Result<(), WireError> {
+                $module::encode(self, frame)
             }
 
             fn decode_payload(payload: &[u8]) -> Result<Self, WireError> {
@@ -91,27 +78,26 @@ macro_rules! request_message {
 
 // Kinds 1 and 2 are in `control_message`.
 request_message!(StreamRequest, kind 3, stream_request);
-message!(GenerationEvent, kind 4, versions 1 to 1, limit limits::STREAM_FRAME_BYTES, since GenerationEvent::since);
-message!(TextBundle, kind 5, versions 1 to 1, limit limits::TEXT_BUNDLE_BYTES);
+message!(GenerationEvent, kind 4, limit limits::STREAM_FRAME_BYTES);
+message!(TextBundle, kind 5, limit limits::TEXT_BUNDLE_BYTES);
 request_message!(EngineCommand, kind 6, engine_command);
-message!(EngineEvent, kind 7, versions 1 to 1, limit limits::ENGINE_FRAME_BYTES);
-message!(JoinRequest, kind 8, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
-message!(JoinAnswer, kind 9, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
-message!(WeightsRequest, kind 10, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
-message!(Manifest, kind 11, versions 1 to 1, limit limits::MANIFEST_FRAME_BYTES);
-message!(RenewRequest, kind 12, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
-message!(RenewAnswer, kind 13, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
-message!(SamplingDefaults, kind 14, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
-message!(AdminFrame, kind 15, versions 1 to 1, limit limits::CONTROL_FRAME_BYTES);
-message!(Result<Option<VisionSpec>, Failure>, kind 16, versions 1 to 1, limit limits::JOIN_FRAME_BYTES);
+message!(EngineEvent, kind 7, limit limits::ENGINE_FRAME_BYTES);
+message!(JoinRequest, kind 8, limit limits::JOIN_FRAME_BYTES);
+message!(JoinAnswer, kind 9, limit limits::JOIN_FRAME_BYTES);
+message!(WeightsRequest, kind 10, limit limits::JOIN_FRAME_BYTES);
+message!(Manifest, kind 11, limit limits::MANIFEST_FRAME_BYTES);
+message!(RenewRequest, kind 12, limit limits::JOIN_FRAME_BYTES);
+message!(RenewAnswer, kind 13, limit limits::JOIN_FRAME_BYTES);
+message!(SamplingDefaults, kind 14, limit limits::JOIN_FRAME_BYTES);
+message!(AdminFrame, kind 15, limit limits::CONTROL_FRAME_BYTES);
+message!(Result<Option<VisionSpec>, Failure>, kind 16, limit limits::JOIN_FRAME_BYTES);
 
 impl Message for HubOrigin {
     const KIND: u8 = 17;
     const VERSION: u8 = 1;
-    const OLDEST: u8 = 1;
     const LIMIT: usize = limits::CONTROL_FRAME_BYTES;
 
-    fn encode_payload(&self, _protocol: u16, frame: &mut Vec<u8>) -> Result<(), WireError> {
+    fn encode_payload(&self, frame: &mut Vec<u8>) -> Result<(), WireError> {
         named::encode(self, frame)
     }
 

@@ -44,14 +44,13 @@ macro_rules! tagged {
             }
         }
 
-        /// `None` for a tag that is not listed.
-        fn decode_tagged(tag: u8, fields: &[u8]) -> Result<Option<$type>, WireError> {
+        fn decode_tagged(tag: u8, fields: &[u8]) -> Result<$type, WireError> {
             match tag {
                 $($tag => {
                     let ($($value,)? $($($field,)*)?) = $crate::positional::decode_fields(fields)?;
-                    Ok(Some($type::$variant $(($value))? $({ $($field),* })?))
+                    Ok($type::$variant $(($value))? $({ $($field),* })?)
                 })*
-                _ => Ok(None),
+                _ => Err(WireError::Tag(tag)),
             }
         }
     };

@@ -24,21 +24,20 @@ use crate::WireError;
 /// | 22 | 64868c94 | skipped numbers of coordinators (`Command::SkipCoordinatorNumbers`); between coordinators, the calls that ask whether one is retired, or has a quorum (`REMOVAL_CODE`, `QUORUM_CODE`) |
 /// | 23 | 24ce4933, 07cd7533 | uses of models that a wrong clock dated (`Command::CapUses`), prolonged keys (`ProlongKey`) |
 pub const VERSION: u8 = 23;
-/// Version of 0.1.0. Every coordinator reads it, and nothing older is written.
-pub const FIRST_RELEASED: u8 = 12;
-/// Oldest version that is read. 0.1.0 tags each value with the lowest version that its content
-/// needs, and omits the fields of later ones. Its files and Raft messages therefore have tags and layouts from 3 up.
+/// Oldest version of a coordinator that gets a session. Values that need no later one carry it.
+pub const OLDEST_PEER: u8 = 23;
+/// Oldest version that is read. State folders of 0.1.0 have tags and layouts from 3 up.
 const OLDEST: u8 = 3;
 
 /// Fields that versions added at the end of a value: their bytes when empty, the oldest first.
 pub type Added<'a> = &'a [(u8, &'a [u8])];
 
-/// Encodes a value with one layout in all readable versions.
+/// Encodes a value that every connected coordinator reads.
 ///
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, WireError> {
-    encode_since(value, FIRST_RELEASED)
+    encode_since(value, OLDEST_PEER)
 }
 
 /// Encodes a value that a program of version `since` reads, and older ones do not.
@@ -46,29 +45,9 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, WireError> {
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode_since<T: Serialize>(value: &T, since: u8) -> Result<Vec<u8>, WireError> {
-    let mut bytes = vec![since.max(FIRST_RELEASED)];
+    let mut bytes = vec![since.max(OLDEST_PEER)];
     bincode::serde::encode_into_std_write(value, &mut bytes, bincode::config::standard())
         .map_err(WireError::Encode)?;
-    Ok(bytes)
-}
-
-/// Encodes a value in the layout of version `since` if all fields that were added later are empty, else in the newest.
-///
-/// # Errors
-/// The value cannot be encoded.
-pub fn encode_grown<T: Serialize>(value: &T, added: Added<'_>, since: u8) -> Result<Vec<u8>, WireError> {
-    let since = since.max(FIRST_RELEASED);
-    let whole = encode_since(value, VERSION)?;
-    let mut bytes = whole.as_slice();
-    for (_, empty) in added.iter().rev().filter(|(by, _)| *by > since) {
-        match bytes.strip_suffix(*empty) {
-            Some(shorter) => bytes = shorter,
-            // Not empty: older programs must not read the value without it.
-            None => return Ok(whole),
-        }
-    }
-    let mut bytes = bytes.to_vec();
-    bytes[0] = since;
     Ok(bytes)
 }
 

@@ -17,7 +17,7 @@ use pomona_common::{
     Class, Failure, GenerationEvent, ModelDigests, NodeId, Request, RequestId, SamplingDefaults, TokenId,
     Vectors, limits,
 };
-use pomona_wire::{HEADER_BYTES, Message, WireError, decode_body, encode, encode_for, read_from, write_to};
+use pomona_wire::{HEADER_BYTES, Message, WireError, decode_body, encode, read_from, write_to};
 
 fn request() -> Result<Request, pomona_common::id::IdError> {
     Ok(Request {
@@ -53,9 +53,6 @@ fn golden_frames_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     };
     let golden = "1100000009010003 70656d01000a000001fb201e01".replace(' ', "");
     assert_eq!(hex::encode(encode(&admitted)?), golden);
-    let start = StreamRequest::Run(Box::new(request()?));
-    let golden = include_str!("../golden/generate.hex").trim();
-    assert_eq!(hex::encode(encode_for(&start, 13)?), golden);
     Ok(())
 }
 
@@ -92,10 +89,7 @@ fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error:
     };
     let speeds = ModelSpeeds::from([("m".parse()?, speed)]);
     let message = NodeMessage::ModelSpeeds(speeds.clone());
-    assert_eq!(
-        (hex::encode(encode(&message)?).as_str(), message.since()),
-        ("0f00000001021201016d010203000104050607", Some(26))
-    );
+    assert_eq!(hex::encode(encode(&message)?), "0f00000001021201016d010203000104050607");
     assert_eq!(hex::encode(encode(&EngineEvent::Speeds(speeds))?), "0f00000007010d01016d010203000104050607");
     assert_eq!(hex::encode(encode(&GenerationEvent::AwaitsStages)?), "0300000004010e");
     let fetch = EngineCommand::FetchStages { sequence: 9, sockets: vec!["a".into()] };
@@ -115,10 +109,10 @@ fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error:
 fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     let request = StreamRequest::FetchVision("m".parse()?);
     let frame = encode(&request)?;
-    assert_eq!((hex::encode(&frame).as_str(), request.since()), ("05000000030114016d", 25));
+    assert_eq!(hex::encode(&frame), "05000000030114016d");
     assert_eq!(decode_body::<StreamRequest>(&frame[4..])?, request);
     let engine = NodeMessage::EngineProtocol(21);
-    assert_eq!((hex::encode(encode(&engine)?).as_str(), engine.since()), ("0400000001021115", Some(25)));
+    assert_eq!(hex::encode(encode(&engine)?), "0400000001021115");
     let spec = VisionSpec { family: VisionFamily::Gemma3 { side: 56, tokens: 16 }, image_token: 7 };
     for (vision, golden) in [(None, "0400000010010000"), (Some(spec), "080000001001000102381007")] {
         let vision: Result<_, Failure> = Ok(vision);
@@ -130,25 +124,9 @@ fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error:
 }
 
 #[test]
-fn efforts_reach_only_nodes_of_protocol_27() -> Result<(), Box<dyn std::error::Error>> {
-    let message = CoordinatorMessage::Sampling(Box::new(pomona_common::SamplingOverrides {
-        version: 3,
-        models: BTreeMap::new(),
-        efforts: BTreeMap::from([("m".parse()?, pomona_common::Effort::Low)]),
-    }));
-    let frame = encode(&message.clone().for_protocol(27))?;
-    let field = hex::encode("reasoning_effort");
-    assert_eq!(hex::encode(&frame), format!("210000000201160301016d0110{field}0000000000000040"));
-    assert_eq!((&decode_body::<CoordinatorMessage>(&frame[4..])?, message.since()), (&message, Some(27)));
-    let older = message.for_protocol(26);
-    assert_eq!((hex::encode(encode(&older)?).as_str(), older.since()), ("050000000201160300", Some(19)));
-    Ok(())
-}
-
-#[test]
 fn golden_frames_of_protocol_19_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     let request = StreamRequest::FetchSampling("m".parse()?);
-    assert_eq!((hex::encode(encode(&request)?).as_str(), request.since()), ("0500000003010b016d", 19));
+    assert_eq!(hex::encode(encode(&request)?), "0500000003010b016d");
     let mut defaults = SamplingDefaults::default();
     defaults.set("top_k", 2.0)?;
     let values = "0105746f705f6b0000000000000040";
@@ -161,7 +139,6 @@ fn golden_frames_of_protocol_19_still_decode() -> Result<(), Box<dyn std::error:
         efforts: BTreeMap::new(),
     }));
     assert_eq!(hex::encode(encode(&overrides)?), format!("160000000201160301016d{values}"));
-    assert_eq!(overrides.since(), Some(19));
     // The sign of `top_k`: a peer's values are checked as they are read.
     *frame.last_mut().ok_or("empty frame")? |= 0x80;
     assert!(decode_body::<SamplingDefaults>(&frame[4..]).is_err());
@@ -177,7 +154,6 @@ fn golden_frames_of_protocol_20_still_decode() -> Result<(), Box<dyn std::error:
         last_event_id: None,
     }));
     assert_eq!(hex::encode(encode(&request)?), "0d00000003010c03505554022f61010700");
-    assert_eq!(request.since(), 20);
     let head = AdminFrame::Head { status: 200, content_type: "t".into() };
     for (frame, golden) in [
         (AdminFrame::Ready, "030000000f0100"),
@@ -194,7 +170,6 @@ fn golden_frames_of_protocol_20_still_decode() -> Result<(), Box<dyn std::error:
 fn golden_frames_of_protocol_21_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     let vectors = GenerationEvent::Vectors(Vectors { width: 1, values: vec![1.0] });
     assert_eq!(hex::encode(encode(&vectors)?), "0900000004010b01010000803f");
-    assert_eq!(vectors.since(), Some(21));
     Ok(())
 }
 
@@ -207,7 +182,6 @@ fn golden_frames_of_reuse_still_decode() -> Result<(), Box<dyn std::error::Error
         peer_tokens: 4,
     });
     assert_eq!(hex::encode(encode(&reuse)?), "0700000004010c01030204");
-    assert_eq!(reuse.since(), Some(21));
     assert!(hex::encode(encode(&EngineCommand::Speculation(true))?).ends_with("1001"));
     Ok(())
 }

@@ -2,4 +2,3 @@
 
 mod frames;
 mod named;
-mod released;

@@ -10,7 +10,7 @@ use pomona_common::protocol::request_outcome::RequestOutcome;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, Request, Task, TextPrompt, TextRequest, Watts, limits};
-use pomona_wire::{Message, WireError, decode_body, encode};
+use pomona_wire::{WireError, decode_body, encode};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -160,11 +160,6 @@ fn outcomes_of_requests_travel_with_and_without_a_class() -> Outcome {
     let sent = NodeFacts { request_outcomes: counts.into(), ..facts()? };
     assert_eq!(facts_of(&body_of(sent.clone())?)?, sent);
     Ok(())
-}
-
-#[test]
-fn facts_are_withheld_from_0_5_0() {
-    assert_eq!(Message::since(&NodeMessage::Facts(Box::default())), Some(28));
 }
 
 fn facts() -> Outcome<NodeFacts> {

@@ -278,7 +278,6 @@ mod tests {
         assert_eq!(backup.position(7), 7);
         for (before, after) in [(&backup, &first), (&first, &second), (&second, &third)] {
             assert!(before.position(500_000_000) < after.position(0));
-            assert_eq!(after.since(), 19);
         }
     }
 }

@@ -1,7 +1,5 @@
 //! What a change of the knobs that the cluster agrees on starts from, and when they may not be changed.
 
-use pomona_common::policy::knobs::KnobDefaults;
-use pomona_common::protocol_versions::FULL_TILES_SINCE;
 use pomona_common::{KnobSet, MachineRole, NodeId, Pools};
 use serde::{Deserialize, Serialize};
 
@@ -17,21 +15,6 @@ const MAX_NAMED_NODES: usize = 3;
 pub struct ConfiguredKnobs {
     pub name: String,
     pub set: KnobSet,
-    pub protocol: u16,
-    /// Whether the node reports [its default share](pomona_common::protocol::node_facts::NodeFacts::default_step_share).
-    pub has_current_defaults: bool,
-}
-
-impl ConfiguredKnobs {
-    fn built_in(&self) -> KnobDefaults {
-        if self.has_current_defaults {
-            KnobDefaults::Current
-        } else if self.protocol >= FULL_TILES_SINCE {
-            KnobDefaults::Before090
-        } else {
-            KnobDefaults::Before070
-        }
-    }
 }
 
 /// Nodes that have the same knobs.
@@ -42,16 +25,14 @@ pub struct KnobGroup {
     pub knobs: KnobSet,
 }
 
-/// Groups nodes by their configured knobs; without any node, the one group has the defaults. Nodes that differ only in
-/// the built-in defaults of their versions are in one group.
+/// Groups nodes by their configured knobs; without any node, the one group has the defaults.
 pub fn group_by_knobs(nodes: &[ConfiguredKnobs]) -> Vec<KnobGroup> {
     let mut nodes = Vec::from_iter(nodes);
-    nodes.sort_by_key(|node| (node.built_in(), &node.name));
+    nodes.sort_by_key(|node| &node.name);
 
     let mut groups: Vec<KnobGroup> = Vec::new();
     for node in nodes {
-        let is_same = |set: &KnobSet| set.may_be_meant_by(&node.set, node.built_in());
-        match groups.iter_mut().find(|group| is_same(&group.knobs)) {
+        match groups.iter_mut().find(|group| group.knobs == node.set) {
             Some(group) => group.nodes.push(node.name.clone()),
             None => groups.push(KnobGroup { nodes: vec![node.name.clone()], knobs: node.set.clone() }),
         }
@@ -204,55 +185,10 @@ mod tests {
         assert_eq!(trial_forbidden(&state, |id| *id != node), None);
     }
 
-    #[test]
-    fn built_in_defaults_of_two_versions_are_no_different_knobs() {
-        let node = |protocol, interactive, batch| {
-            let mut set = KnobSet::default();
-            (set.interactive.max_slots, set.batch.max_slots) = (interactive, batch);
-            ConfiguredKnobs { name: String::new(), set, protocol, has_current_defaults: false }
-        };
-        let slots = |nodes: &[ConfiguredKnobs]| {
-            group_by_knobs(nodes).into_iter().map(|group| group.knobs.batch.max_slots).collect::<Vec<_>>()
-        };
-
-        assert_eq!(slots(&[]), [32]);
-        assert_eq!(slots(&[node(29, 16, 10), node(30, 20, 32)]), [32]);
-        assert_eq!(slots(&[node(29, 16, 12), node(30, 20, 12)]), [12]);
-        assert_eq!(slots(&[node(29, 16, 10), node(30, 20, 10)]), [10]);
-        assert_eq!(slots(&[node(30, 20, 10), node(30, 20, 32)]), [10, 32]);
-        assert_eq!(slots(&[node(29, 16, 12), node(30, 20, 32)]), [32, 12]);
-    }
-
-    #[test]
-    fn a_step_share_of_100_is_the_default_only_on_an_older_node() {
-        let node = |protocol, default_step_share: Option<u32>, step_share| {
-            let mut set = KnobSet::default();
-            set.batch.step_share = step_share;
-            ConfiguredKnobs {
-                name: String::new(),
-                set,
-                protocol,
-                has_current_defaults: default_step_share.is_some(),
-            }
-        };
-        let current = |step_share| node(30, Some(10), step_share);
-        let shares = |nodes: &[ConfiguredKnobs]| {
-            group_by_knobs(nodes).into_iter().map(|group| group.knobs.batch.step_share).collect::<Vec<_>>()
-        };
-
-        assert_eq!(shares(&[node(29, None, 100), node(30, None, 100), current(10)]), [10]);
-        assert_eq!(shares(&[node(30, None, 100), current(100)]), [100]);
-        assert_eq!(shares(&[node(30, None, 50), current(10)]), [10, 50]);
-        assert_eq!(shares(&[node(30, None, 100), current(50)]), [50, 100]);
-        assert_eq!(shares(&[current(10), current(100)]), [10, 100]);
-    }
-
     fn groups(windows_ms: &[(&str, u32)]) -> Vec<KnobGroup> {
         let node = |(name, window_ms): &(&str, u32)| ConfiguredKnobs {
             name: (*name).to_owned(),
             set: knobs(*window_ms),
-            protocol: FULL_TILES_SINCE,
-            has_current_defaults: true,
         };
         group_by_knobs(&windows_ms.iter().map(node).collect::<Vec<_>>())
     }

@@ -4,7 +4,6 @@ use std::fmt;
 
 use pomona_common::NodeId;
 use pomona_common::protocol::kv_permit::KvRequest;
-use pomona_common::protocol_versions::KV_TRANSFERS_SINCE;
 
 use crate::state::ClusterState;
 
@@ -15,15 +14,14 @@ pub struct KvTransfer<'a> {
     pub target: NodeId,
     /// The node on whose word the request's salt and pools rest; `None` if the coordinator has checked them.
     pub claimant: Option<NodeId>,
-    /// Protocol versions of the sessions with source and target; `None` without a session.
-    pub protocols: [Option<u16>; 2],
+    /// Whether the source and the target have sessions.
+    pub are_connected: [bool; 2],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KvRefusal {
     SameNode,
     Absent(NodeId),
-    TooOld(NodeId),
     OutsidePools(NodeId),
     NotVouched(NodeId),
     OtherWeights,
@@ -34,7 +32,6 @@ impl fmt::Display for KvRefusal {
         match self {
             Self::SameNode => f.write_str("source and target are the same node"),
             Self::Absent(node) => write!(f, "node {node} is not connected"),
-            Self::TooOld(node) => write!(f, "node {node} runs an older version of Pomona"),
             Self::OutsidePools(node) => {
                 write!(f, "node {node} is outside the request's pools, or the model is private")
             }
@@ -61,12 +58,12 @@ impl ClusterState {
         if record.is_none_or(|record| record.digests.weights != request.weights) {
             return Some(KvRefusal::OtherWeights);
         }
-        let mut nodes = [request.source, transfer.target].into_iter().zip(transfer.protocols);
-        nodes.find_map(|(node, protocol)| match protocol {
-            None => Some(KvRefusal::Absent(node)),
-            Some(..KV_TRANSFERS_SINCE) => Some(KvRefusal::TooOld(node)),
-            Some(_) if self.reaches(&request.model, &request.pools, node) => None,
-            Some(_) => Some(KvRefusal::OutsidePools(node)),
+        let mut nodes = [request.source, transfer.target].into_iter().zip(transfer.are_connected);
+        nodes.find_map(|(node, is_connected)| {
+            if !is_connected {
+                return Some(KvRefusal::Absent(node));
+            }
+            (!self.reaches(&request.model, &request.pools, node)).then_some(KvRefusal::OutsidePools(node))
         })
     }
 }
@@ -113,7 +110,7 @@ mod tests {
     }
 
     fn dispatched(request: &KvRequest, target: NodeId) -> KvTransfer<'_> {
-        KvTransfer { request, target, claimant: None, protocols: [Some(KV_TRANSFERS_SINCE); 2] }
+        KvTransfer { request, target, claimant: None, are_connected: [true; 2] }
     }
 
     #[test]
@@ -147,15 +144,11 @@ mod tests {
     }
 
     #[test]
-    fn kv_needs_two_connected_current_nodes_and_the_catalogues_weights() {
+    fn kv_needs_two_connected_nodes_and_the_catalogues_weights() {
         let (state, mut request) = (state(), request(LAPTOP));
-        for (protocols, expected) in [
-            ([Some(17), Some(21)], KvRefusal::TooOld(LAPTOP)),
-            ([Some(21), Some(20)], KvRefusal::TooOld(RACK)),
-            ([None, Some(21)], KvRefusal::Absent(LAPTOP)),
-        ] {
-            let transfer = KvTransfer { protocols, ..dispatched(&request, RACK) };
-            assert_eq!(state.refuses_kv(&transfer), Some(expected));
+        for (are_connected, absent) in [([false, true], LAPTOP), ([true, false], RACK)] {
+            let transfer = KvTransfer { are_connected, ..dispatched(&request, RACK) };
+            assert_eq!(state.refuses_kv(&transfer), Some(KvRefusal::Absent(absent)));
         }
         assert_eq!(state.refuses_kv(&dispatched(&request, LAPTOP)), Some(KvRefusal::SameNode));
         request.weights = "other".into();

@@ -48,7 +48,7 @@ const URGENT_STEP_UP_INTERVAL: Duration = Duration::from_secs(3);
 const STALLED_MOVE_DELAY: Duration = Duration::from_secs(3);
 /// Time of calm after which such a node takes batch again: most builds are over within a minute.
 const QUICK_RECOVERY_DELAY: Duration = Duration::from_secs(5);
-/// Beginning of the reason for such a move. Leaders up to 0.2.0 match this text.
+/// Beginning of the reason for such a move. Stored plans have this text.
 pub const STALLED_REASON: &str = "batch gets no time";
 /// Time for which paused work stays when the stress may soon be over, as with a build. Its new node has to prefill it
 /// again, which costs more than a minute's pause. Outside the engine it is unknown whether a request without a token is

@@ -221,7 +221,7 @@ impl<'a> Updates<'a> {
 fn holder_stage(node: &NodeInventory, proposed: &ModelVersion) -> HolderStage {
     let record = &proposed.record;
     let Some(ModelVersions { next, test_load, .. }) = node.versions.get(&record.name) else {
-        return HolderStage::Blocked("its Pomona is too old to update models: update it first".to_owned());
+        return HolderStage::Blocked("it has not reported its versions yet".to_owned());
     };
     // A repeated pull is tested again.
     let has_it = next.as_ref().is_some_and(|next| next.record == *record);

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::{ClusterId, KeyPrint, MachineRole, NodeId, TokenId, TokenVerifier, limits};
-use pomona_decide::{
-    Admits, ClusterState, Command, NodeRecord, Reply, TokenRecord, TokenUses, apply, too_new,
-};
+use pomona_decide::{Admits, ClusterState, Command, NodeRecord, Reply, TokenRecord, TokenUses, apply};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]
@@ -224,14 +222,11 @@ fn only_unnamed_tokens_of_nodes_have_several_uses() {
 }
 
 #[test]
-fn a_multi_use_token_waits_for_older_coordinators_and_answers_repeats() {
+fn a_multi_use_token_answers_repeats() {
     let mut state = ClusterState::default();
     apply(&mut state, &Command::Found(ClusterId::from_bits(1)));
     let open = multi_use(Admits::Node(MachineRole::Rack), "", 2);
-    assert!(too_new(&open, &state, [(2, Some(17))]).is_some());
-    assert_eq!(too_new(&open, &state, [(2, Some(18))]), None);
     assert_eq!(apply(&mut state, &open), Reply::Done);
-    assert_eq!(state.since(), 18);
     let mut join = |node| apply(&mut state, &Model::default().join(1, node, node, true).0);
     assert_eq!([join(1), join(1), join(2)], [Reply::Done, Reply::Unchanged, Reply::Done]);
     assert!(matches!(join(3), Reply::Refused(why) if why.contains("all 2 uses")));

@@ -29,10 +29,8 @@ const ONE_FILE: Bounds = Bounds { file_bytes: u64::MAX, files: 1 };
 const MAX_OPEN_BOOKS: usize = 6;
 /// The name of an endpoint's only cursor.
 const USAGE: &str = "usage";
-/// A cursor of this name asks for the books of senders, which ledgers before 0.5.0 cannot decode.
-const WITH_SENDERS: &str = "senders";
-/// A cursor of this name asks for the books of sums, which ledgers up to 0.9.0 cannot decode.
-const WITH_SUMS: &str = "sums";
+/// Cursors that are part of every request of stored version 23, without which a peer may leave out these books.
+const ALWAYS_WANTED: [&str; 2] = ["senders", "sums"];
 /// An endpoint has a cursor of this name until its journal has been read to the end once.
 const FIRST_READ: &str = "first_read";
 
@@ -67,7 +65,7 @@ impl Book {
     }
 }
 
-/// A cursor of this name declines a month's records. Ledgers up to 0.9.0 ignore it, and send each record once.
+/// A cursor of this name declines a month's records.
 fn declining(month: Month) -> String {
     format!("{month}/compacted")
 }
@@ -381,12 +379,8 @@ impl Ledger {
             pages.push((Book::Facts, notice));
         }
         let is_wanted = |book: &Book| match *book {
-            Book::Facts | Book::Steps => true,
-            Book::Senders(month) => {
-                cursors.contains_key(WITH_SENDERS) && !cursors.contains_key(&declining(month))
-            }
-            Book::Usage(month) => !cursors.contains_key(&declining(month)),
-            Book::Sums(_) => cursors.contains_key(WITH_SUMS),
+            Book::Facts | Book::Steps | Book::Sums(_) => true,
+            Book::Senders(month) | Book::Usage(month) => !cursors.contains_key(&declining(month)),
         };
         for book in self.books()?.into_iter().filter(is_wanted) {
             if pages.last().is_some_and(|(_, page)| page.is_full()) {
@@ -406,7 +400,7 @@ impl Ledger {
         let months = self.months().unwrap_or_default().into_iter();
         let declined = months.filter(|month| self.is_compacted(*month).unwrap_or(false)).map(declining);
 
-        let requests = [WITH_SENDERS, WITH_SUMS].map(String::from).into_iter().chain(declined);
+        let requests = ALWAYS_WANTED.map(String::from).into_iter().chain(declined);
         cursors.extend(requests.map(|name| (name, String::new())));
         cursors
     }

@@ -26,7 +26,7 @@ pub struct Summary {
     pub total: Totals,
     pub classes: Vec<Totals>,
     pub keys: Vec<Totals>,
-    /// Requests without a key, by the machine whose endpoint was called. Coordinators before 0.5.0 send none.
+    /// Requests without a key, by the machine whose endpoint was called.
     #[serde(default)]
     pub senders: Vec<Totals>,
     pub models: Vec<Totals>,
@@ -44,7 +44,6 @@ pub struct Machine {
     pub role: Option<MachineRole>,
     /// Time of this month in which it belonged to the cluster.
     pub member_s: u64,
-    /// Coordinators before 0.9.0 send none.
     #[serde(default)]
     pub joined_s: Option<u64>,
     pub totals: Totals,

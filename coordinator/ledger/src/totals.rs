@@ -42,7 +42,7 @@ pub struct Totals {
     /// Covers interactive requests, except in the totals of another class.
     pub ttft_p50_ms: Option<f64>,
     pub ttft_p95_ms: Option<f64>,
-    /// The median speed of the same requests' answers after their first token. Coordinators before 0.7.0 send none.
+    /// The median speed of the same requests' answers after their first token.
     pub tok_s_p50: Option<f64>,
     /// Minutes of the clock in which a request arrived that missed a budget, failed or found no room.
     pub missed_minutes: u64,

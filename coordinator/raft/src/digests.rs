@@ -49,9 +49,12 @@ impl RecentDigests {
     }
 }
 
-/// Hashes the stored encoding, which is the same in every version.
+/// Hashes the stored fields behind a fixed first byte, so that every version gets the same digest.
 fn digest(value: &impl Serialize) -> u64 {
-    let hash = Sha256::digest(encode(value).unwrap_or_default());
+    const FIRST_BYTE: u8 = 12;
+    let bytes = encode(value).unwrap_or_default();
+    let hash =
+        Sha256::new().chain_update([FIRST_BYTE]).chain_update(bytes.get(1..).unwrap_or_default()).finalize();
     u64::from_le_bytes(std::array::from_fn(|byte| hash[byte]))
 }
 

@@ -54,7 +54,6 @@ pub use recover::{recover, stored_log_end, stored_state};
 pub use replica::{PeerHealth, Replica, ReplicaConfig, Summary};
 pub use state_machine::{decode_state, encode_state};
 pub use storage::create_databases;
-pub use writing::confirms_quorum;
 
 openraft::declare_raft_types!(
     /// Types of the Raft instance: commands and replies of `pomona-decide`. Members have no address here: the transport

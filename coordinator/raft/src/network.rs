@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
 use crate::TypeConfig;
-use crate::tables::{decode, encode_since};
+use crate::tables::{decode, encode, encode_since};
 
 /// Back-off before an unreachable coordinator is called again. It dials by itself when it is back, and an attempt
 /// without a session costs nothing.
@@ -41,9 +41,9 @@ pub enum RpcKind {
     FullState,
     /// The random id of the process that answers.
     Instance,
-    /// Whether a coordinator waits to catch up, and the digests of its latest states. Since 0.9.0.
+    /// Whether a coordinator waits to catch up, and the digests of its latest states.
     Health,
-    /// Whether a coordinator would vote for the caller now. Since 0.10.0.
+    /// Whether a coordinator would vote for the caller now.
     PreVote,
 }
 
@@ -56,9 +56,6 @@ pub enum CallError {
     /// The coordinator may have received the call.
     #[error("coordinator did not answer")]
     Unanswered(#[source] io::Error),
-    /// The coordinator is there, and has ended the call without an answer, as for a kind that it does not know.
-    #[error("coordinator did not answer")]
-    Rejected(#[source] io::Error),
 }
 
 /// Sends calls to other coordinators and returns their answers. Must set a deadline.
@@ -181,13 +178,13 @@ pub(crate) fn since(entry: &Entry<TypeConfig>) -> u8 {
 type RpcError<E> = RPCError<u64, EmptyNode, RaftError<u64, E>>;
 
 impl Peer {
-    async fn call<Q, A, E>(&self, kind: RpcKind, request: &Q, since: u8) -> Result<A, RpcError<E>>
+    async fn call<Q, A, E>(&self, kind: RpcKind, request: &Q) -> Result<A, RpcError<E>>
     where
         Q: Serialize,
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
-        let body = encode_since(request, since).map_err(|error| NetworkError::new(&error))?;
+        let body = encode(request).map_err(|error| NetworkError::new(&error))?;
         let mut answer = self.caller.call(self.id, kind, body);
         receive(self.id, &mut answer).await
     }
@@ -211,7 +208,7 @@ impl RaftNetwork<TypeConfig> for Peer {
     ) -> Result<AppendEntriesResponse<u64>, RpcError<openraft::error::Infallible>> {
         // A read check must not get the answer to an earlier call.
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
-            return self.call(RpcKind::Append, &request, 0).await;
+            return self.call(RpcKind::Append, &request).await;
         };
         let slot = self.transfer.get_mut();
         let transfer = match slot.take() {
@@ -245,7 +242,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         request: InstallSnapshotRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RpcError<InstallSnapshotError>> {
-        self.call(RpcKind::Snapshot, &request, 0).await
+        self.call(RpcKind::Snapshot, &request).await
     }
 
     async fn vote(
@@ -253,7 +250,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         request: VoteRequest<u64>,
         _option: RPCOption,
     ) -> Result<VoteResponse<u64>, RpcError<openraft::error::Infallible>> {
-        self.call(RpcKind::Vote, &request, 0).await
+        self.call(RpcKind::Vote, &request).await
     }
 
     fn backoff(&self) -> Backoff {

@@ -52,8 +52,6 @@ async fn await_agreement(caller: Caller, peer: u64, body: Vec<u8>) -> Option<u64
         match caller.call(peer, RpcKind::PreVote, body.clone()).await {
             Ok(answer) if decode(&answer).unwrap_or(false) => return Some(peer),
             Ok(_) => sleep(RETRY_DELAY).await,
-            // Coordinators up to 0.9.0 do not know the question, and a cluster of them still needs its elections.
-            Err(CallError::Rejected(_)) => return Some(peer),
             Err(CallError::NotConnected | CallError::Unanswered(_)) => return None,
         }
     }

@@ -40,7 +40,7 @@ impl ReplicaConfig {
     }
 }
 
-/// Another coordinator's health. The default stands for one that is off, or too old to tell.
+/// Another coordinator's health. The default stands for one that is off.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerHealth {
     /// See [`Replica::is_waiting`].

@@ -48,7 +48,7 @@ impl TermFloor {
     }
 }
 
-/// A request for term 0 changes nothing, and its refusal carries the peer's vote. Every released version answers it.
+/// A request for term 0 changes nothing, and its refusal carries the peer's vote.
 async fn vote_of(caller: &Caller, peer: u64) -> Option<Vote<u64>> {
     let request = encode(&VoteRequest::<u64>::new(Vote::default(), None)).ok()?;
     let answer = caller.call(peer, RpcKind::Vote, request).await.ok()?;

@@ -40,13 +40,12 @@ const CALL_DEADLINE_MS: u64 = 2 * limits::COORDINATOR_ROUND_TRIP_MS + 100;
 const LEASE_MS: u64 = CALL_DEADLINE_MS + 2;
 /// Deadline of one chunk of a snapshot.
 const SNAPSHOT_CHUNK_DEADLINE_MS: u64 = 5000;
-/// Coordinators up to 0.3.0 stand for election after 460 ms without a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Silence after which the first follower stands for election: the others' leases have just ended.
 const FIRST_ELECTION: Duration = Duration::from_millis(CALL_DEADLINE_MS + 50);
 /// Further silence for each next follower: longer than a vote takes on a LAN.
 const ELECTION_STEP: Duration = Duration::from_millis(100);
-/// Further wait of a coordinator that has just started, for its sessions. An older peer would agree to any election.
+/// Further wait of a coordinator that has just started, for its sessions.
 const START_DELAY: Duration = Duration::from_millis(CALL_DEADLINE_MS);
 /// Seconds without an answer of Raft's core, after which its disk counts as hung.
 pub(crate) const HANG_CHECKS: u32 = 10;

@@ -98,7 +98,7 @@ impl Replica {
     }
 
     /// Reason why some coordinator cannot read a command, which is not written then.
-    pub fn too_new(&self, command: &Command) -> Option<String> {
+    fn too_new(&self, command: &Command) -> Option<String> {
         let metrics = self.metrics();
         let members = metrics.membership_config.nodes().map(|(number, _)| *number);
         let others = members.filter(|number| *number != metrics.id);
@@ -106,7 +106,7 @@ impl Replica {
         // Unknown versions count on the leader only: others may not have met every member.
         let leads = self.is_leader();
         let versions = versions.filter(|(_, version)| leads || version.is_some());
-        pomona_decide::too_new(command, &self.known(), versions)
+        pomona_decide::too_new(command.since(), versions)
     }
 
     async fn write_here(&self, proposal: Proposal) -> LeaderReply<Written> {
@@ -194,9 +194,7 @@ impl Replica {
         match self.caller.call(leader, kind, body.to_vec()).await {
             Ok(answer) => decode(&answer).unwrap_or_else(|error| LeaderReply::Failed(error.to_string())),
             Err(CallError::NotConnected) => LeaderReply::NotLeader,
-            Err(CallError::Unanswered(error) | CallError::Rejected(error)) => {
-                LeaderReply::Failed(error.to_string())
-            }
+            Err(CallError::Unanswered(error)) => LeaderReply::Failed(error.to_string()),
         }
     }
 
@@ -232,11 +230,6 @@ impl Replica {
             .map(|_| ())
             .map_err(|_| RaftError::NoLeader)
     }
-}
-
-/// Whether the answer to a [`RpcKind::ReadIndex`] call is that of a leader whose quorum works.
-pub fn confirms_quorum(answer: &[u8]) -> bool {
-    matches!(decode(answer), Ok(LeaderReply::<u64>::Done(_)))
 }
 
 /// Limits an attempt to `ATTEMPT_TIMEOUT`.

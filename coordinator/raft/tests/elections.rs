@@ -22,8 +22,6 @@ struct Network {
     replicas: BTreeMap<u64, Replica>,
     /// Coordinators that keep their sessions while no message passes.
     cut_off: BTreeSet<u64>,
-    /// Coordinators of a version without pre-vote.
-    older: BTreeSet<u64>,
 }
 
 #[derive(Clone)]
@@ -44,21 +42,17 @@ impl Transport for Port {
 
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
         sleep(ONE_WAY).await;
-        let (replica, is_cut, is_older) = {
-            let Network { replicas, cut_off, older } = &*self.network.lock().unwrap();
-            let is_cut = cut_off.contains(&peer) || cut_off.contains(&self.from);
-            (replicas.get(&peer).cloned(), is_cut, older.contains(&peer))
+        let (replica, is_cut) = {
+            let Network { replicas, cut_off } = &*self.network.lock().unwrap();
+            (replicas.get(&peer).cloned(), cut_off.contains(&peer) || cut_off.contains(&self.from))
         };
 
         if is_cut {
             sleep(CALL_TIMEOUT).await;
             return Err(CallError::Unanswered(io::ErrorKind::TimedOut.into()));
         }
-        if is_older && kind == RpcKind::PreVote {
-            return Err(CallError::Rejected(io::ErrorKind::ConnectionReset.into()));
-        }
         let answer = replica.ok_or(CallError::NotConnected)?.serve(kind, &body).await;
-        answer.map_err(|error| CallError::Rejected(io::Error::other(error)))
+        answer.map_err(|error| CallError::Unanswered(io::Error::other(error)))
     }
 }
 
@@ -108,19 +102,16 @@ async fn followers_whose_links_drop_again_and_again_cause_no_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_leader_is_replaced_within_a_second_also_beside_an_older_voter() {
-    for older in [BTreeSet::new(), BTreeSet::from([3])] {
-        let (network, replicas) = voters(3).await;
-        let (before, began) = (replicas[0].summary().term, Instant::now());
-        network.lock().unwrap().older = older;
-        network.lock().unwrap().cut_off = [1].into();
+async fn a_silent_leader_is_replaced_within_a_second() {
+    let (network, replicas) = voters(3).await;
+    let (before, began) = (replicas[0].summary().term, Instant::now());
+    network.lock().unwrap().cut_off = [1].into();
 
-        while !replicas[1].is_leader() {
-            assert!(began.elapsed() < Duration::from_secs(1));
-            sleep(ONE_WAY).await;
-        }
-        assert_eq!(replicas[1].summary().term, before + 1);
+    while !replicas[1].is_leader() {
+        assert!(began.elapsed() < Duration::from_secs(1));
+        sleep(ONE_WAY).await;
     }
+    assert_eq!(replicas[1].summary().term, before + 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,6 @@ mod many_writers;
 mod restored;
 mod state_writes;
 mod torn_writes;
-mod upgrade;
 
 /// Bound of a wait for something that takes seconds. Only a failing test reaches it, however busy the machine is.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);

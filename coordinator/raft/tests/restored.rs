@@ -20,8 +20,6 @@ struct Lines {
     from: u64,
     up: Arc<Mutex<BTreeMap<u64, Replica>>>,
     isolated: Arc<Mutex<BTreeSet<u64>>>,
-    /// Whether the replica stands for election without a pre-vote, as up to 0.9.0.
-    is_older: bool,
 }
 
 impl Lines {
@@ -44,10 +42,6 @@ impl Transport for Lines {
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let replica = self.up.lock().unwrap().get(&peer).cloned();
         let replica = replica.filter(|_| self.reaches(peer)).ok_or(CallError::NotConnected)?;
-        if self.is_older && kind == RpcKind::PreVote {
-            return Err(CallError::Rejected(std::io::Error::other("no pre-vote")));
-        }
-
         let answer = replica.serve(kind, &body).await;
         answer.map_err(|error| CallError::Unanswered(std::io::Error::other(error)))
     }
@@ -68,7 +62,6 @@ struct Cluster {
     /// Replicas that run, and reach no other.
     isolated: Arc<Mutex<BTreeSet<u64>>>,
     /// Replicas that start without pre-vote.
-    older: BTreeSet<u64>,
     /// Nodes with an acknowledged admission.
     admitted: Vec<NodeId>,
 }
@@ -79,7 +72,6 @@ impl Cluster {
             folders: BTreeMap::new(),
             up: Arc::default(),
             isolated: Arc::default(),
-            older: BTreeSet::new(),
             admitted: Vec::new(),
         };
         for number in 1..=size {
@@ -114,8 +106,7 @@ impl Cluster {
 
     async fn start(&mut self, number: u64) {
         let config = ReplicaConfig { id: number, folder: self.folders[&number].path().to_owned() };
-        let is_older = self.older.contains(&number);
-        let lines = Lines { from: number, up: self.up.clone(), isolated: self.isolated.clone(), is_older };
+        let lines = Lines { from: number, up: self.up.clone(), isolated: self.isolated.clone() };
         let replica = Replica::start(config, lines).await.unwrap();
         self.up.lock().unwrap().insert(number, replica);
     }
@@ -286,36 +277,6 @@ async fn a_restored_voter_gives_a_deposed_leader_no_quorum() {
     cluster.isolated.lock().unwrap().clear();
     cluster.catch_up(3).await;
     cluster.agrees().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_older_voter_that_campaigns_keeps_no_restored_one_from_catching_up() {
-    let mut cluster = Cluster::new(3).await;
-    cluster.admit(1).await;
-    cluster.agrees().await;
-    let copy = tempfile::tempdir().unwrap();
-    cluster.replica(2).copy_to(copy.path()).unwrap();
-
-    cluster.stop(3).await;
-    cluster.start_new(4).await;
-    let voters = MemberChange::SetVoters([1, 2, 4].into());
-    for change in [MemberChange::AddLearner(4), voters, MemberChange::RemoveLearner(3)] {
-        cluster.replica(1).change_members(change).await.unwrap();
-    }
-    cluster.admit(1).await;
-
-    cluster.older.insert(3);
-    cluster.start(3).await;
-    let began = Instant::now();
-    while cluster.replica(3).summary().term <= cluster.replica(1).summary().term + 3 {
-        assert!(began.elapsed() < TIMEOUT, "the removed voter does not campaign");
-        sleep(Duration::from_millis(20)).await;
-    }
-
-    cluster.stop(2).await;
-    cluster.restore(2, copy.path(), Restore::NewFolder).await;
-    cluster.catch_up(2).await;
-    assert_eq!(cluster.replica(2).known().nodes.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -30,8 +30,8 @@ async fn entries(chain: Chain, caller: AdminCaller) -> Result<Vec<AuditEntry>, A
     read.await.map_err(unavailable)
 }
 
-/// Audits an action that changes no replicated state. It only logs a failure, because these actions must also work
-/// beside an older coordinator, and `listen` without a majority.
+/// Audits an action that changes no replicated state. It only logs a failure, because `listen` must also work without a
+/// majority.
 pub(super) async fn record_action(caller: &AdminCaller, action: &str, subject: String, detail: String) {
     let record =
         AuditRecord { by: caller.by.clone(), action: action.to_owned(), subject, detail, at_s: wall_s() };

@@ -59,10 +59,8 @@ pub(super) async fn give_to_coordinator(admin: &AdminCaller, node: NodeId) {
 
 /// What revoking a node would delete.
 pub(super) fn lost_with(admin: &AdminCaller, node: NodeId) -> BatchData {
-    let replica = &admin.backend.replica;
-    let state = replica.known();
-    let can_give = replica.too_new(&Command::GiveBatchesToCoordinator(node)).is_none();
-    if can_give && state.coordinator_beside(node).is_some() {
+    let state = admin.backend.replica.known();
+    if state.coordinator_beside(node).is_some() {
         return BatchData::default();
     }
     BatchData::of(&state, |owner| owner == BatchOwner::Keyless(IngressId::Node(node)))

@@ -54,37 +54,28 @@ async fn remove(admin: AdminCaller, [number]: [String; 1], (): ()) -> Result<Ret
     let heir = own.or_else(|| state.node_beside(number));
     let owner = BatchOwner::Keyless(IngressId::Coordinator(number));
     let data = BatchData::of(&state, |other| other == owner);
-    let would_lose = is_move && heir.is_some() && !data.is_empty() && state.coordinators.len() > 1;
     // First, because a removed coordinator can neither write nor call the others.
     let handover = if is_move && state.coordinators.contains_key(&number) && state.coordinators.len() > 1 {
         Some(hand_over(&admin, listed(replica, &admin.peers), heir).await)
     } else {
         None
     };
-    // An older coordinator makes the leader refuse it. Other refusals apply to `RemoveCoordinator` too.
-    let retired = write(&admin, Command::RetireCoordinator { number, heir }).await;
-    let (Changed { changed }, is_kept) = match retired {
-        Ok(changed) => (changed, heir.is_some()),
+    let changed = match write(&admin, Command::RetireCoordinator { number, heir }).await {
+        Ok(Changed { changed }) => changed,
         // The leader ends its session with a removed coordinator, which can lose the reply but not the commit.
         Err(error)
             if error.code == ErrorCode::NoQuorum && replica.known().has_removed_coordinator(number) =>
         {
-            (Changed { changed: true }, heir.is_some())
+            true
         }
-        Err(error) if error.code != ErrorCode::Conflict => return Err(error),
-        Err(why) if would_lose => {
-            return Err(conflict(format!(
-                "this machine's batch jobs and files would be deleted, so nothing was changed: {why}. To give them \
-                 up, run `pomona coordinator remove {number}` on another coordinator's machine"
-            )));
-        }
-        Err(_) => (write(&admin, Command::RemoveCoordinator(number)).await?, false),
+        Err(error) => return Err(error),
     };
     if number != replica.number() {
         await_end_as_member(replica, number).await;
     }
 
-    let (kept, deleted) = if is_kept { (data, BatchData::default()) } else { (BatchData::default(), data) };
+    let (kept, deleted) =
+        if heir.is_some() { (data, BatchData::default()) } else { (BatchData::default(), data) };
     let removal = Removal { changed, deleted, kept };
     Ok(Retirement { removal, handover })
 }
@@ -126,6 +117,7 @@ pub(super) fn listed(replica: &Replica, peers: &Peers) -> Vec<CoordinatorStatus>
                 duplicate: peers.duplicate_refusal().reason().filter(|_| this),
                 clock_differs: round_trip.is_none()
                     && record.address.is_some_and(|address| peers.clock_differs(address)),
+                refused: round_trip.is_none() && peers.is_outdated(*number),
                 retired: removal.map(|removal| removal != RemovalState::Member),
                 removed_by: removal.and_then(RemovalState::told_by),
                 stored_version: if this { Some(u16::from(STORED)) } else { peers.version(*number) },

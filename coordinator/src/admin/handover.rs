@@ -6,7 +6,7 @@ use pomona_common::NodeId;
 use pomona_decide::Command;
 
 use super::{AdminCaller, write};
-use crate::coordinators::raft_link::{self, OPEN_ENDPOINT_CODE, OPEN_ENDPOINT_SINCE};
+use crate::coordinators::raft_link::{self, OPEN_ENDPOINT_CODE};
 
 /// The holder of the grant if the shell's user cannot be one, such as for the name's letters.
 const FALLBACK_OPERATOR: &str = "operator";
@@ -50,9 +50,6 @@ async fn open_endpoint(
     let first = successors(coordinators).into_iter().next();
     let connected = first.and_then(|one| Some((admin.peers.session(one.number)?, one.name)));
     let (session, name) = connected.ok_or("no other coordinator is connected")?;
-    if session.version() < OPEN_ENDPOINT_SINCE {
-        return Err(format!("{name} runs an older version"));
-    }
     let answer = raft_link::call(&session, OPEN_ENDPOINT_CODE, has_tls.to_string().as_bytes()).await;
     let answer = answer.map_err(|error| format!("{name}: {error}"))?;
     let url = serde_json::from_slice(&answer).unwrap_or_else(|error| Err(error.to_string()));

@@ -12,7 +12,7 @@ use pomona_decide::ClusterState;
 
 use super::versioned::commit;
 use super::{AdminCaller, AdminError, Routes, keys, unavailable};
-use crate::coordinators::endpoint_offer::{EndpointOffer, PeerOffer, Trust, for_invitation};
+use crate::coordinators::endpoint_offer::{EndpointOffer, Trust, for_invitation};
 
 const NO_MODEL: &str =
     "It sets up no coding agent, because this key has no chat model. Once it has one, rotate the key.";
@@ -85,15 +85,11 @@ async fn target(
     })
 }
 
-/// Sets the alias at the first invitation. Returns whether every coordinator will answer for it.
+/// Sets the alias at the first invitation. Returns whether it is set.
 async fn ensure_default_alias(admin: &AdminCaller, state: &ClusterState) -> bool {
     let mut aliases = state.aliases.in_force();
     let is_set = aliases.named(DEFAULT_ALIAS).is_some();
-    let mut others = state.coordinators.keys().filter(|number| **number != admin.peers.number());
-    // The alias shows that all were new enough, if one has been off since this coordinator's start.
-    let are_all_new =
-        others.all(|number| admin.peers.offer_of(*number).map_or(is_set, |offer| offer != PeerOffer::Older));
-    if !are_all_new || admin.backend.model(DEFAULT_ALIAS).is_some() {
+    if admin.backend.model(DEFAULT_ALIAS).is_some() {
         return false;
     }
     if is_set {

@@ -188,7 +188,6 @@ async fn change(
     let missing_models = apply_checked(change, &mut terms, &model_names(&state), &state.aliases.in_force())
         .map_err(bad_request)?;
 
-    // Other changes keep working beside an older coordinator.
     let command = match ends_s {
         Some(expires_s) => Command::ProlongKey { id, terms, expires_s },
         None => Command::ChangeKey { id, terms },

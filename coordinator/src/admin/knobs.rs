@@ -80,8 +80,6 @@ pub(super) fn in_force(
         Some(ConfiguredKnobs {
             name: state.node_name(id),
             set: KnobSet { version: 0, ..snapshot.configured.clone()? },
-            protocol: connected.session.version(),
-            has_current_defaults: snapshot.facts.default_step_share.is_some(),
         })
     });
     group_by_knobs(&configured.collect::<Vec<_>>())

@@ -9,7 +9,6 @@ use pomona_admin::models::{Copies, NodeProblem, Removal, RemovalScope, StoredMod
 use pomona_admin::{Changed, models as api, unknown_name};
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::protocol_versions::STORE_REQUESTS_SINCE;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::{ClusterState, Command, Replicas};
 
@@ -147,9 +146,7 @@ async fn checked_nodes(
         nodes.retain(|id, _| ids.contains(id));
     }
     // Nodes without the model may have a partial download, which is not worth a refusal.
-    nodes.retain(|id, node| {
-        holders.contains_key(id) || node.is_alive() && node.session.version() >= STORE_REQUESTS_SINCE
-    });
+    nodes.retain(|id, node| holders.contains_key(id) || node.is_alive());
     let checks = nodes.values().map(|node| call_store(node, StoreRequest::PullState(model.clone())));
     let replies = join_all(checks).await;
     for ((id, node), reply) in nodes.iter().zip(replies) {

@@ -53,7 +53,7 @@ async fn flows(admin: &Admin) -> Vec<Flow> {
     let sessions: Vec<_> = others.filter_map(|number| admin.peers.session(*number)).collect();
     let of_peers = join_all(sessions.into_iter().map(dispatched_by)).await;
     let mut reported = BTreeMap::new();
-    // Without the counts of a slow or older peer, its answers would pass for local ones.
+    // Without the counts of a slow peer, its answers would pass for local ones.
     if of_peers.iter().all(Option::is_some) {
         for (id, connected) in admin.backend.sessions.all() {
             let report = connected.snapshot().report.clone().filter(|_| connected.is_alive());

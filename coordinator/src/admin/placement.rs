@@ -146,7 +146,6 @@ async fn change_policy(
     change: PolicyChange,
 ) -> Result<Changed, AdminError> {
     let state = current(&admin).await?;
-    // Versions up to 0.2.0 answer 409 for an unknown model.
     let model = model_named(state.catalogue.keys(), &name).map_err(conflict)?;
     let policy = changed(&state, &model, change).map_err(bad_request)?;
     let resume = state.stops.contains_key(&model).then(|| Command::ResumeModel {

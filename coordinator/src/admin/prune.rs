@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use pomona_admin::models::{self as api, SpareCopy};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
-use pomona_common::protocol_versions::STORE_REQUESTS_SINCE;
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::planner::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
 
@@ -87,12 +86,7 @@ async fn reporting(admin: &Admin, node: &str) -> Result<(NodeId, Arc<Connected>)
 async fn responding(admin: &Admin, holders: BTreeSet<NodeId>, model: &ModelName) -> BTreeSet<NodeId> {
     let checks = holders.into_iter().map(|id| async move {
         let node = admin.backend.sessions.get(id)?;
-        let responds = if node.session.version() >= STORE_REQUESTS_SINCE {
-            call_store(&node, StoreRequest::PullState(model.clone())).await.is_ok()
-        } else {
-            node.is_alive()
-        };
-        responds.then_some(id)
+        call_store(&node, StoreRequest::PullState(model.clone())).await.ok().map(|_| id)
     });
     join_all(checks).await.into_iter().flatten().collect()
 }

@@ -130,7 +130,7 @@ async fn extract<Q: DeserializeOwned, const N: usize>(
     Ok((caller, parameters, body.map_err(bad_request)?))
 }
 
-/// Goes through a `Value`, which widens `f32` as versions up to 0.2.0 did.
+/// Goes through a `Value`, which widens `f32` as the documented JSON has it.
 fn to_json(value: &impl Serialize) -> Result<String, AdminError> {
     Ok(serde_json::to_value(value).map_err(unavailable)?.to_string())
 }

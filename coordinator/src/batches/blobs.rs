@@ -21,7 +21,7 @@ use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
 use self::copies::{CopyCounts, CopyStatus};
-use self::holders::{Absence, Holders};
+use self::holders::Holders;
 use self::placement::{Member, members, targets};
 use crate::coordinators::peers::Peers;
 use crate::membership::epoch;
@@ -139,7 +139,6 @@ impl Blobs {
         let mut reasons = Vec::new();
         for member in &members {
             match self.holders.client(member.holder) {
-                Err(Absence::TooOld) => {}
                 Err(absence) => reasons.push(reason(member, &absence)),
                 Ok(client) => match self.holders.get(&client, blob).await {
                     Ok(file) => return Ok(file),

@@ -1,21 +1,16 @@
 //! Serves the admin calls that nodes forward, through the same router as the socket. The router authorizes them.
 
-use std::time::Duration;
-
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::http::Request;
 use axum::response::{IntoResponse, Response};
 use pomona_admin::access::Caller;
 use pomona_admin::{AdminError, ErrorCode, Route};
 use pomona_common::NodeId;
-use pomona_common::protocol::admin::{AdminCall, MAX_QUERY_RESPONSE_BYTES};
+use pomona_common::protocol::admin::AdminCall;
 use pomona_link::{FrameReceiver, FrameSender, LinkError};
 use pomona_raft::Replica;
 
 use crate::endpoint::backend::CoordinatorBackend;
-
-/// Nodes of version 0.2.0 wait ten seconds for a response.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers one call, as long as the node keeps its access to the route.
 pub(crate) async fn serve_call(
@@ -29,30 +24,6 @@ pub(crate) async fn serve_call(
     let path = call.path.clone();
     let lost = access_lost(&backend.replica, node, &method, &path);
     pomona_dispatch::serve_admin_call(send, receive, move || route(backend, node, call), lost).await
-}
-
-/// Answers the read of a node before protocol 20: a status of two bytes, then the body.
-pub(crate) async fn serve_query(
-    backend: &CoordinatorBackend,
-    node: NodeId,
-    path: String,
-    mut send: FrameSender,
-) -> Result<(), LinkError> {
-    let read = async {
-        let (head, body) = route(backend, node, AdminCall::get(path)).await.into_parts();
-        let body = to_bytes(body, MAX_QUERY_RESPONSE_BYTES).await.ok()?;
-        Some((head.status, body.to_vec()))
-    };
-    let response = tokio::time::timeout(QUERY_TIMEOUT, read).await;
-    let (status, body) = response.ok().flatten().unwrap_or_else(|| {
-        let why = "the response is a stream, or too slow or too large for this node's version: update Pomona on this machine";
-        let error = AdminError::new(ErrorCode::Unavailable, why);
-        (error.code.status(), error.to_bytes())
-    });
-    send.send_bytes(&status.as_u16().to_be_bytes()).await?;
-    send.send_bytes(&body).await?;
-    send.finish();
-    Ok(())
 }
 
 async fn route(backend: &CoordinatorBackend, node: NodeId, call: AdminCall) -> Response {

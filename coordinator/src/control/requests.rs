@@ -43,7 +43,6 @@ fn class_of(request: &StreamRequest) -> Class {
         StreamRequest::FetchText(_)
         | StreamRequest::FetchSampling(_)
         | StreamRequest::FetchVision(_)
-        | StreamRequest::AdminQuery(_)
         | StreamRequest::Admin(_)
         | StreamRequest::Batch(_)
         | StreamRequest::FetchUsage(_)
@@ -95,10 +94,7 @@ impl Requests {
         }
         let is_fetch = matches!(
             request,
-            StreamRequest::FetchText(_)
-                | StreamRequest::FetchSampling(_)
-                | StreamRequest::FetchVision(_)
-                | StreamRequest::AdminQuery(_)
+            StreamRequest::FetchText(_) | StreamRequest::FetchSampling(_) | StreamRequest::FetchVision(_)
         );
         let answer = self.answer(request, (send, receive));
         let outcome =
@@ -122,8 +118,6 @@ impl Requests {
         match request {
             StreamRequest::Run(request) => {
                 let permit = answers.try_acquire();
-                let model = self.backend.model(request.model.as_str());
-                let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
                 let answer = match self.check(&request) {
                     // Without a majority, a model that the node has just stored cannot enter the catalogue.
                     Err(unknown @ Failure::UnknownModel { .. }) => {
@@ -143,7 +137,7 @@ impl Requests {
                         () = send.given_up() => return Ok(()),
                     },
                 };
-                pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)).await
+                pomona_dispatch::serve(answer, (send, receive)).await
             }
             StreamRequest::Spill(ask) => {
                 let permit = answers.try_acquire();
@@ -161,12 +155,7 @@ impl Requests {
                         () = send.given_up() => return Ok(()),
                     },
                 };
-                // Clouds refuse no request by a KV budget.
-                pomona_dispatch::serve(answer, 0, (send, receive)).await
-            }
-            StreamRequest::AdminQuery(path) => {
-                let _permit = self.texts.acquire().await;
-                admin_proxy::serve_query(&self.backend, self.node, path, send).await
+                pomona_dispatch::serve(answer, (send, receive)).await
             }
             StreamRequest::Admin(call) => {
                 let full = |_| LinkError::Closed(format!("the node has {MAX_ADMIN_CALLS} admin calls open"));
@@ -341,6 +330,6 @@ async fn refuse(request: &StreamRequest, failure: Failure, stream: (FrameSender,
     tracing::debug!(%failure, "refused a node's request");
     if matches!(request, StreamRequest::Run(_) | StreamRequest::Spill(_)) {
         // The node may have left.
-        let _ = pomona_dispatch::serve(Err(failure), 0, stream).await;
+        let _ = pomona_dispatch::serve(Err(failure), stream).await;
     }
 }

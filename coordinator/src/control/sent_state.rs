@@ -10,7 +10,7 @@ use std::sync::Arc;
 use pomona_api::Backend;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
-use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts, limits};
+use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts};
 use pomona_decide::{ClusterState, Keep, Lease};
 
 use crate::coordinators::peers::{Peers, is_removed};
@@ -200,9 +200,7 @@ impl SentState {
         let sent = &self.facts.removed.numbers;
         let has_left = |number: &u64| sent.contains(number) || is_removed(&backend.replica, *number);
         let ranges = state.skipped_coordinators.clone();
-        // Nodes of 0.6.0 know no ranges. A lost state has most likely given out the first numbers of one.
-        let likely = ranges.iter().flat_map(|(first, last)| (*first..=*last).take(limits::COORDINATORS));
-        let numbers = state.removed_coordinators().filter(has_left).chain(likely).collect();
+        let numbers = state.removed_coordinators().filter(has_left).collect();
 
         let policies = state.placement.policies.iter();
         let timed = policies

@@ -37,6 +37,5 @@ pub(crate) async fn are_different_processes(first: &Session, second: &Session) -
 async fn instance(session: &Session) -> Option<Vec<u8>> {
     let answer =
         timeout(PROBE_TIMEOUT, raft_link::call(session, raft_link::code(RpcKind::Instance), &[])).await;
-    // Version 0.1.0 ends the stream of a call that it does not know.
-    answer.ok()?.ok().filter(|answer| !answer.is_empty())
+    answer.ok()?.ok()
 }

@@ -32,14 +32,6 @@ pub(crate) enum Trust {
     OwnCertificate,
 }
 
-/// Another coordinator's latest answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PeerOffer {
-    /// The coordinator runs 0.7.0 or older, and does not know the call.
-    Older,
-    Known(EndpointOffer),
-}
-
 /// This coordinator's offer; `None` while it starts. Clones share it.
 pub(crate) type OwnOffer = Arc<Mutex<Option<EndpointOffer>>>;
 

@@ -13,7 +13,7 @@ use pomona_common::lasting::EndOnPanic;
 use pomona_ledger::Ledger;
 use pomona_link::blobs::BlobFolder;
 use pomona_link::coordinator_credentials::RemovalState;
-use pomona_link::{CloseCode, Contacts, Endpoint, GivenAddresses, LinkError, Purpose, Session, Source};
+use pomona_link::{CloseCode, Contacts, Endpoint, GivenAddresses, LinkError, Purpose, Role, Session, Source};
 use pomona_raft::{CallError, Replica, RpcKind, Transport};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -24,11 +24,12 @@ use crate::activity::job_waits::JobWaits;
 use crate::activity::ledger::AsyncLedger;
 use crate::coordinators::duplicate;
 use crate::coordinators::duplicate_refusal::DuplicateRefusal;
-use crate::coordinators::endpoint_offer::{EndpointOffer, OwnOffer, PeerOffer};
+use crate::coordinators::endpoint_offer::{EndpointOffer, OwnOffer};
 use crate::coordinators::raft_link;
 use crate::coordinators::raft_link::Served;
 use crate::coordinators::removal::OwnRemoval;
 use crate::coordinators::removed_peers::RemovedPeers;
+use crate::outdated::Outdated;
 
 /// Interval at which sessions are checked for removed coordinators: a removal takes two commits.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,11 +66,13 @@ struct PeerTable {
     has_logged_denial: bool,
     /// The latest dial of each address that failed over a certificate's dates.
     clock_refusals: BTreeMap<SocketAddr, Duration>,
+    /// The coordinators that are refused for their versions, this one included if another one refuses it.
+    outdated: Outdated<u64>,
     removed: RemovedPeers,
     /// The latest answers of the connected coordinators.
     removals: BTreeMap<u64, RemovalState>,
     /// Last known endpoint of each coordinator, kept while it is disconnected.
-    offers: BTreeMap<u64, PeerOffer>,
+    offers: BTreeMap<u64, EndpointOffer>,
 }
 
 impl Peers {
@@ -131,6 +134,19 @@ impl Peers {
         self.table().clock_refusals.get(&address).is_some_and(|at| now < *at + CLOCK_REFUSAL_LIFETIME)
     }
 
+    pub(crate) fn note_outdated(&self, number: u64) {
+        let now = self.now();
+        if self.table().outdated.note(number, now) {
+            tracing::warn!(coordinator = number, "refused, as its version is too old");
+        }
+    }
+
+    /// Whether a coordinator is refused for its version.
+    pub(crate) fn is_outdated(&self, number: u64) -> bool {
+        let now = self.now();
+        self.table().outdated.contains(&number, now)
+    }
+
     fn note_clock_refusal(&self, address: SocketAddr) {
         let (now, mut table) = (self.now(), self.table());
         table.clock_refusals.retain(|_, at| now < *at + CLOCK_REFUSAL_LIFETIME);
@@ -183,7 +199,7 @@ impl Peers {
         }
     }
 
-    pub(crate) fn offer_of(&self, peer: u64) -> Option<PeerOffer> {
+    pub(crate) fn offer_of(&self, peer: u64) -> Option<EndpointOffer> {
         self.table().offers.get(&peer).cloned()
     }
 
@@ -191,10 +207,7 @@ impl Peers {
     pub(crate) fn offers(&self, replica: &Replica) -> BTreeMap<u64, EndpointOffer> {
         let serves =
             |peer: &u64| self.removal_of(*peer).is_none_or(|removal| removal == RemovalState::Member);
-        let known = |peer| match self.offer_of(peer)? {
-            PeerOffer::Known(offer) => Some((peer, offer)),
-            PeerOffer::Older => None,
-        };
+        let known = |peer| Some((peer, self.offer_of(peer)?));
         replica.known().coordinators.keys().copied().filter(serves).filter_map(known).collect()
     }
 
@@ -295,6 +308,9 @@ impl Peers {
         let answered = match &dialled {
             Ok(session) => session.peer().role.coordinator(),
             Err(error) => {
+                if let LinkError::OutdatedPeer { peer: Role::Coordinator(number), .. } = error {
+                    self.note_outdated(*number);
+                }
                 let is_denial = matches!(error, LinkError::Send(refused) if refused.may_be_denied());
                 if is_denial && !std::mem::replace(&mut self.table().has_logged_denial, true) {
                     tracing::warn!(%address, %error, "cannot reach the coordinator");
@@ -311,6 +327,9 @@ impl Peers {
         let clocks_differ = match dialled {
             Ok(session) => {
                 self.serve(session.clone(), replica).await;
+                if session.has_ended_as_outdated() {
+                    self.note_outdated(self.0.number);
+                }
                 // The peer checks this side's certificate only after the dial has succeeded.
                 session.has_ended_over_clocks()
             }
@@ -347,6 +366,7 @@ impl Peers {
         let first = {
             let mut table = self.table();
             table.sessions.entry(peer).or_default().push(session.clone());
+            table.outdated.forget(&peer);
             table.versions.insert(peer, session.version());
             table.contacts.began(peer)
         };
@@ -422,13 +442,8 @@ impl Transport for Peers {
 
     async fn call(&self, peer: u64, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
         let session = self.session(peer).ok_or(CallError::NotConnected)?;
-        raft_link::call(&session, raft_link::code(kind), &body).await.map_err(|error| {
-            if session.is_open() && !matches!(error, LinkError::Deadline(_)) {
-                CallError::Rejected(io::Error::other(error))
-            } else {
-                CallError::Unanswered(io::Error::other(error))
-            }
-        })
+        let answer = raft_link::call(&session, raft_link::code(kind), &body).await;
+        answer.map_err(|error| CallError::Unanswered(io::Error::other(error)))
     }
 }
 

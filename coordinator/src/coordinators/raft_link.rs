@@ -24,7 +24,7 @@ use tokio::time::timeout_at;
 use crate::activity::flows::Flows;
 use crate::activity::job_waits::JobWaits;
 use crate::activity::ledger::AsyncLedger;
-use crate::coordinators::endpoint_offer::{EndpointOffer, OwnOffer, PeerOffer};
+use crate::coordinators::endpoint_offer::{EndpointOffer, OwnOffer};
 use crate::coordinators::removal::OwnRemoval;
 
 /// Time limit for a call, snapshots included.
@@ -32,7 +32,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest message: a chunk of a snapshot, or a batch of log entries.
 const MAX_MESSAGE_BYTES: usize = limits::RAFT_SNAPSHOT_BYTES;
 
-/// A kind of call that is not Raft's: it reads the ledger. Older coordinators reset its stream.
+/// A kind of call that is not Raft's: it reads the ledger.
 const LEDGER_CODE: u8 = 64;
 /// Adds the usage records of a batch job to the ledger.
 pub(crate) const RECORDS_CODE: u8 = 80;
@@ -42,17 +42,13 @@ pub(crate) const JOB_WAITS_CODE: u8 = 83;
 pub(crate) const FLOWS_CODE: u8 = 84;
 /// Opens `/v1` to the team, for a coordinator that leaves. Takes whether with TLS, and gives the URL or why not.
 pub(crate) const OPEN_ENDPOINT_CODE: u8 = 85;
-/// The stored version of the first coordinators that answer it.
-pub(crate) const OPEN_ENDPOINT_SINCE: u16 = 21;
 /// Gives whether a coordinator is retired, and by whose notice.
 const REMOVAL_CODE: u8 = 86;
 /// Gives whether a quorum confirms the coordinator's leader, be that itself or another one.
 const QUORUM_CODE: u8 = 87;
-/// The stored version of the first coordinators that answer the two calls above.
-const QUORUM_SINCE: u16 = 22;
-/// Gives a coordinator's [`EndpointOffer`]. Those up to 0.7.0 reset its stream.
+/// Gives a coordinator's [`EndpointOffer`].
 const OFFER_CODE: u8 = 88;
-/// Has a coordinator read the caller's ledger for a moment, and gives a [`LedgerRead`] or why not. Since 0.8.0 too.
+/// Has a coordinator read the caller's ledger for a moment, and gives a [`LedgerRead`] or why not.
 const READ_CALLER_CODE: u8 = 89;
 /// Time for which one such call reads further pages.
 const LEDGER_READ_TIME: Duration = Duration::from_secs(1);
@@ -89,7 +85,7 @@ pub(crate) async fn call(session: &Session, code: u8, body: &[u8]) -> Result<Vec
     tokio::time::timeout(CALL_TIMEOUT, exchange).await.map_err(|_| LinkError::Deadline(CALL_TIMEOUT))?
 }
 
-/// `None` if the coordinator does not answer, or is of 0.6.0 or older.
+/// `None` if the coordinator does not answer.
 pub(crate) async fn ask_removal(session: &Session) -> Option<RemovalState> {
     Some(match serde_json::from_slice(&call(session, REMOVAL_CODE, &[]).await.ok()?).ok()? {
         (false, _) => RemovalState::Member,
@@ -99,12 +95,8 @@ pub(crate) async fn ask_removal(session: &Session) -> Option<RemovalState> {
 }
 
 /// `None` if the coordinator does not answer, or is still starting.
-pub(crate) async fn ask_offer(session: &Session) -> Option<PeerOffer> {
-    match call(session, OFFER_CODE, &[]).await {
-        Ok(answer) => serde_json::from_slice::<Option<EndpointOffer>>(&answer).ok()?.map(PeerOffer::Known),
-        Err(LinkError::Deadline(_)) => None,
-        Err(_) => session.is_open().then_some(PeerOffer::Older),
-    }
+pub(crate) async fn ask_offer(session: &Session) -> Option<EndpointOffer> {
+    serde_json::from_slice(&call(session, OFFER_CODE, &[]).await.ok()?).ok()?
 }
 
 /// Adds the next page of another coordinator's ledger to this one's.
@@ -114,8 +106,7 @@ pub(crate) async fn read_ledger_page(session: &Session, ledger: &AsyncLedger) ->
     let cursors = ledger.call(move |ledger| Ok(ledger.cursors(origin))).await?;
 
     let answer = call(session, LEDGER_CODE, &serde_json::to_vec(&cursors)?).await;
-    let answer =
-        answer.map_err(|_| io::Error::other("does not answer, or runs an older version of Pomona"))?;
+    let answer = answer.map_err(|_| io::Error::other("does not answer"))?;
     let pages: Vec<(Book, Page)> = serde_json::from_slice(&answer)?;
 
     let of_usage = pages.iter().filter(|(book, _)| matches!(book, Book::Usage(_)));
@@ -148,18 +139,13 @@ pub(crate) async fn have_ledger_read(session: &Session) -> Result<LedgerRead, St
         Ok(answer) => serde_json::from_slice(&answer).unwrap_or_else(|error| Err(error.to_string())),
         // The first write to a large month reads all of it.
         Err(LinkError::Deadline(_)) => Ok(LedgerRead { records: 0, has_more: true }),
-        Err(_) => Err("does not answer, or runs an older version of Pomona".to_owned()),
+        Err(_) => Err("does not answer".to_owned()),
     }
 }
 
-/// Whether the coordinator at the other end has a working quorum. One of 0.6.0 or older says so only if it leads.
+/// Whether the coordinator at the other end has a working quorum.
 pub(crate) async fn has_quorum(session: &Session) -> bool {
-    if session.version() >= QUORUM_SINCE {
-        return call(session, QUORUM_CODE, &[]).await.is_ok_and(|answer| answer == [1]);
-    }
-    call(session, code(RpcKind::ReadIndex), &[])
-        .await
-        .is_ok_and(|answer| pomona_raft::confirms_quorum(&answer))
+    call(session, QUORUM_CODE, &[]).await.is_ok_and(|answer| answer == [1])
 }
 
 /// `None` if the coordinator does not answer.

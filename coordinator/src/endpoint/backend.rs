@@ -17,7 +17,6 @@ use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::{
     Aliases, Class, Effort, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request,
     SamplingDefaults, SamplingOverrides, Slo, TextRequest, Truncation,
@@ -225,14 +224,7 @@ impl CoordinatorBackend {
         }
         let state = self.replica.known();
         let mut holders = self.holders(model);
-        let mut peers = Vec::new();
-        for (connected, _) in &holders {
-            let node = connected.session.peer().role.node();
-            let name = node.map_or_else(|| connected.name.clone(), |node| state.node_name(node));
-            peers.push((name, connected.session.version()));
-        }
-        let unanswered = || pomona_dispatch::why_no_vision(&model.name, &peers);
-        holders.retain(|(connected, _)| connected.session.version() >= VISION_SINCE);
+        let unanswered = || Failure::vision_unknown(&model.name);
         if holders.is_empty() {
             // Not remembered as a failure: a node may connect in the next moment.
             return Err(unanswered());

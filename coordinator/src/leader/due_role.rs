@@ -1,5 +1,5 @@
 //! A node beside a coordinator is admitted by one command, and made a rack machine by a second. A marker with its id
-//! outlasts a crash between the two: one command for both would lock out coordinators up to version 0.4.0.
+//! outlasts a crash between the two.
 
 use std::fs;
 use std::path::PathBuf;

@@ -14,7 +14,6 @@ use crate::error::{CoordinatorError, state_error};
 /// Stays until the epoch is committed, because the log forgets sooner that it was a copy.
 const DUE_MARKER: &str = "epoch-due";
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// An older coordinator has to be updated first.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
 /// Seconds in which running nodes dial a restored coordinator, and are admitted again.
 const RETURN_S: u64 = 10;
@@ -112,7 +111,7 @@ mod tests {
         let next = first.last_coordinator + 1;
         assert!(!first.has_removed_coordinator(next) && second.has_removed_coordinator(next + 4));
         assert_eq!([1, 2, 3].map(|number| first.has_removed_coordinator(number)), [true, false, true]);
-        assert_eq!((first.removed_coordinators().collect::<Vec<_>>(), first.since()), (vec![1], 22));
+        assert_eq!(first.removed_coordinators().collect::<Vec<_>>(), [1]);
 
         assert_eq!(apply(&mut first, &Command::RemoveCoordinator(1)), Reply::Unchanged);
         assert!(matches!(apply(&mut first, &Command::RemoveCoordinator(99)), Reply::Refused(_)), "a typo");

@@ -11,7 +11,6 @@ use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::protocol_versions::VISION_SINCE;
 use pomona_common::{Class, MachineRole, ModelRecord, Request, limits};
 use pomona_decide::dispatch::{InFlightRequests, RequestKind};
 use pomona_decide::{Presence, presence};
@@ -120,26 +119,12 @@ impl Connected {
         self.snapshot_mut().set_stored(models);
     }
 
-    /// Protocol version of the node or of its engine, whichever is lower.
-    pub(crate) fn protocol(&self) -> u16 {
-        let engine = self.snapshot().engine_protocol;
-        self.session.version().min(engine.unwrap_or(u16::MAX))
-    }
-
-    /// Whether it or its engine is too old for images.
-    pub(crate) fn is_blind(&self) -> bool {
-        self.protocol() < VISION_SINCE
-    }
-
     /// Sends a request whose answer is the rest of its stream. The error completes a sentence about the node.
     pub(crate) async fn call(
         &self,
         request: &StreamRequest,
         max_bytes: usize,
     ) -> Result<Vec<u8>, &'static str> {
-        if self.session.version() < request.since() {
-            return Err("runs an older version of Pomona");
-        }
         let answer = tokio::time::timeout(CALL_TIMEOUT, self.session.call(request, max_bytes)).await;
         answer.ok().and_then(Result::ok).ok_or("does not answer")
     }

@@ -18,7 +18,6 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
 fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Option<NodeInventory> {
     let snapshot = connected.snapshot();
     Some(NodeInventory::of(NodeSessionView {
-        protocol: connected.session.version(),
         is_far: connected.session.is_far(),
         report: snapshot.report.as_ref()?,
         report_age: connected.report_age(),
@@ -100,8 +99,8 @@ impl Usage {
                 let before = self.tokens.get(&key).copied().unwrap_or(initial);
                 let is_used = loaded.running > 0 || loaded.waiting > 0 || loaded.tokens > before;
                 // A node's facts are at least as new as its report.
-                let uses = snapshot.facts.uses.as_ref();
-                if is_used && uses.is_none_or(|uses| uses.get(name).is_some_and(ModelUse::is_demand)) {
+                let usage = snapshot.facts.uses.as_ref().and_then(|uses| uses.get(name));
+                if is_used && usage.is_some_and(ModelUse::is_demand) {
                     self.used_s.insert(name.clone(), now_s);
                 }
                 tokens.insert(key, loaded.tokens);

@@ -75,10 +75,7 @@ fn work_of(request: &StreamRequest) -> Option<(&ModelName, bool)> {
         | StreamRequest::FetchSampling(model)
         | StreamRequest::FetchVision(model) => Some((model, false)),
         // Their handlers check the node's role.
-        StreamRequest::AdminQuery(_)
-        | StreamRequest::Admin(_)
-        | StreamRequest::Batch(_)
-        | StreamRequest::PermitKv(_) => None,
+        StreamRequest::Admin(_) | StreamRequest::Batch(_) | StreamRequest::PermitKv(_) => None,
         // Only nodes answer these.
         StreamRequest::FetchUsage(_)
         | StreamRequest::TryKnobs(_)

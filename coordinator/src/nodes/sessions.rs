@@ -17,12 +17,14 @@ use crate::activity::telemetry::Collector;
 use crate::nodes::connected::Connected;
 use crate::nodes::copy_orders::{LastCopyOrders, VersionOrders};
 use crate::nodes::order_book::{OrderBook, Requester};
+use crate::outdated::Outdated;
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     nodes: Mutex<BTreeMap<NodeId, Arc<Connected>>>,
     /// Nodes whose last session ended because they were told to stop.
     stopped: Mutex<BTreeSet<NodeId>>,
+    outdated: Mutex<Outdated<NodeId>>,
     /// Cached, because every session reads it after each message.
     offer: Mutex<Arc<TeamOffer>>,
     /// The latest verdict and its log index, until the offer changes.
@@ -60,6 +62,17 @@ impl Sessions {
 
     pub(crate) fn was_stopped(&self, id: NodeId) -> bool {
         self.stopped.lock().contains(&id)
+    }
+
+    pub(crate) fn note_outdated(&self, id: NodeId) {
+        if self.outdated.lock().note(id, pomona_clocks::read().awake) {
+            tracing::warn!(node = %id, "refused, as its version is too old");
+        }
+    }
+
+    /// Whether a node is refused for its version.
+    pub(crate) fn is_outdated(&self, id: NodeId) -> bool {
+        self.outdated.lock().contains(&id, pomona_clocks::read().awake)
     }
 
     fn note_stop(&self, id: NodeId) {
@@ -164,6 +177,7 @@ impl Sessions {
             return Err(LinkError::Refused(duplicate_message()));
         }
         self.stopped.lock().remove(&id);
+        self.outdated.lock().forget(&id);
         if let Some(older) = nodes.insert(id, connected.clone()) {
             older.session.close("replaced by a newer session");
         }

@@ -35,16 +35,12 @@ pub(crate) struct Snapshot {
     stands_since: Option<Instant>,
     pub(crate) gate_counters: Option<Arc<GateCounters>>,
     pub(crate) speeds: Option<Speeds>,
-    /// Empty for nodes and engines before protocol 26.
     pub(crate) model_speeds: ModelSpeeds,
-    /// For nodes before protocol 28 they are the defaults, with a guess at the cause of a stall.
     pub(crate) facts: Arc<NodeFacts>,
     /// When the position of its API keys has last changed.
     keys_position_since: Option<Instant>,
-    /// `None` for nodes before protocol 18.
+    /// `None` before its first report.
     pub(crate) capacity: Option<Arc<NodeCapacity>>,
-    /// `None` before its first report, and for nodes before protocol 25.
-    pub(crate) engine_protocol: Option<u16>,
     /// Copies and loads, as of the latest report.
     pub(crate) progress: Vec<ModelProgress>,
     /// Cause of the latest kill of its engine, by model.

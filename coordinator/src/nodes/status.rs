@@ -47,6 +47,7 @@ fn node(
         words: record.key.map(|key| key.words()),
         connected: connected.is_some(),
         stopped: connected.is_none() && sessions.was_stopped(id),
+        refused: connected.is_none() && sessions.is_outdated(id),
         declines: !snapshot.audience.is_team(),
         connected_s: connected.map(|connected| connected.since.elapsed().as_secs()),
         version: connected.map(|connected| connected.version.clone()),

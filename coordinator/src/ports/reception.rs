@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pomona_api::Backend;
 use pomona_common::limits;
-use pomona_link::{Accepted, Endpoint, Purpose, Session};
+use pomona_link::{Accepted, Endpoint, LinkError, Purpose, Role, Session};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -49,6 +49,12 @@ impl Reception {
                     Ok(Accepted::Renewing(_)) if this.admission.removal.is_known() => {}
                     Ok(Accepted::Renewing(renewing)) => {
                         certificate::renew(renewing, &this.admission, &joins).await;
+                    }
+                    Err(LinkError::OutdatedPeer { peer: Role::Node(id), .. }) => {
+                        this.backend.sessions.note_outdated(id);
+                    }
+                    Err(LinkError::OutdatedPeer { peer: Role::Coordinator(number), .. }) => {
+                        this.peers.note_outdated(number);
                     }
                     Err(error) => tracing::info!(%error, "session refused"),
                 }

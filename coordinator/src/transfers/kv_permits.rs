@@ -19,12 +19,11 @@ fn refusal(
     claimant: Option<NodeId>,
     target: NodeId,
 ) -> Option<KvRefusal> {
-    let protocol = |node| sessions.get(node).map(|connected| connected.session.version());
     state.refuses_kv(&KvTransfer {
         request,
         target,
         claimant,
-        protocols: [request.source, target].map(protocol),
+        are_connected: [request.source, target].map(|node| sessions.get(node).is_some()),
     })
 }
 

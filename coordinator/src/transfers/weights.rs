@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::kv_permit::KvTicket;
 use pomona_common::protocol::weights::{CHUNK_BYTES, DAMAGED_CLOSE_REASON, WeightsRequest};
-use pomona_common::protocol_versions::KV_TRANSFERS_SINCE;
 use pomona_common::{ModelName, NodeId, limits};
 use pomona_link::{Forwarding, FrameReceiver, FrameSender, LinkError, Session, TransferThrottle, splice_kv};
 use pomona_raft::Replica;
@@ -335,7 +334,7 @@ impl WeightsRelay {
         let _slot = slot.map_err(|_| refused("too many transfers of KV are running"))?;
         let holder = || {
             let mut nodes = self.sessions.all();
-            nodes.retain(|id, node| *id == ticket.source && node.session.version() >= KV_TRANSFERS_SINCE);
+            nodes.retain(|id, _| *id == ticket.source);
             nodes
         };
         let source = self.source(holder, |_, _| Rank::default()).await;

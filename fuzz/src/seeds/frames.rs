@@ -68,7 +68,6 @@ pub(super) fn all() -> Vec<Vec<u8>> {
 }
 
 fn node_messages() -> Vec<Vec<u8>> {
-    // The buckets that nodes up to 0.5.0 send.
     let millis = Histogram::new(1.0, 18);
     let class = ClassReport { window_ms: millis.clone(), ttft_ms: millis, ..ClassReport::default() };
     let report = NodeReport {
@@ -136,17 +135,17 @@ fn generation_messages() -> Vec<Vec<u8>> {
     let forwarded = Request { task: Task::Forward(text_request().into()), ..canary.clone() };
     let moved = Request { seek: Seek::Better, ..forwarded.clone() };
     vec![
-        released_run(canary.clone()),
-        released_run(pooled),
-        released(2, &StreamRequest::Spill(Box::new(text_request())), 13),
-        released_run(forwarded),
-        released_run(moved),
+        run(canary.clone()),
+        run(pooled),
+        framed(2, &StreamRequest::Spill(Box::new(text_request()))),
+        run(forwarded),
+        run(moved),
         framed(3, &GenerationEvent::Text("apples".into())),
         framed(3, &GenerationEvent::Energy(Energy { joules: 12.5, source: "macmon".into() })),
         framed(3, &GenerationEvent::GrantedByCloud(cloud())),
         framed(3, &GenerationEvent::Failed(Failure::EngineLost)),
         framed(4, &bundle()),
-        released_start(canary),
+        start(canary),
         framed(6, &EngineEvent::Progress(1)),
     ]
 }
@@ -179,10 +178,10 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
     };
     vec![
         framed(1, &CoordinatorMessage::Aliases(Box::default())),
-        framed(2, &StreamRequest::AdminQuery("/admin/status".into())),
-        released_run(scoring.clone()),
+        framed(2, &StreamRequest::FetchUsage(String::new())),
+        run(scoring.clone()),
         framed(3, &GenerationEvent::Prompt(scores)),
-        released_start(scoring),
+        start(scoring),
         framed(
             0,
             &NodeMessage::Progress(vec![ModelProgress {
@@ -221,7 +220,7 @@ fn context_messages() -> Vec<Vec<u8>> {
     vec![
         framed(0, &NodeMessage::Capacity(Box::new(capacity))),
         framed(1, &contexts),
-        released_run(bounded),
+        run(bounded),
         framed(3, &GenerationEvent::Progress),
         framed(3, &GenerationEvent::Failed(exceeded)),
     ]
@@ -257,11 +256,7 @@ fn encoding_messages() -> Vec<Vec<u8>> {
         ..Request::canary(model().name)
     };
     let vectors = Vectors { width: 2, values: vec![0.6, 0.8] };
-    vec![
-        released_start(request.clone()),
-        released_run(request),
-        framed(3, &GenerationEvent::Vectors(vectors)),
-    ]
+    vec![start(request.clone()), run(request), framed(3, &GenerationEvent::Vectors(vectors))]
 }
 
 fn reuse_messages() -> Vec<Vec<u8>> {
@@ -288,7 +283,7 @@ fn reuse_messages() -> Vec<Vec<u8>> {
         EngineCommand::ServeKv { socket: socket.clone(), model: model.clone(), weights: "w".into(), salt: 5 };
     let options = ModelOptions { kv_bits: Some(8), draft_folder: Some("d".into()) };
     vec![
-        released_run(moved),
+        run(moved),
         framed(1, &CoordinatorMessage::Draining { applied: 1, is_draining: true }),
         framed(5, &EngineCommand::FetchKv { sequence: 1, socket }),
         framed(5, &serve),
@@ -456,20 +451,13 @@ fn owner_messages() -> Vec<Vec<u8>> {
     vec![framed(5, &EngineCommand::AgentPace(20)), framed(0, &NodeMessage::Declines(true))]
 }
 
-/// A request as 0.3.0 sends it to a peer.
-fn released_run(request: Request) -> Vec<u8> {
-    released(2, &StreamRequest::Run(Box::new(request)), 21)
+fn run(request: Request) -> Vec<u8> {
+    framed(2, &StreamRequest::Run(Box::new(request)))
 }
 
-/// A request as 0.3.0 sends it to its engine.
-fn released_start(request: Request) -> Vec<u8> {
+fn start(request: Request) -> Vec<u8> {
     let request = Box::new(request);
-    released(5, &EngineCommand::Start { sequence: 1, request }, 21)
-}
-
-fn released(kind: u8, message: &impl pomona_wire::Message, protocol: u16) -> Vec<u8> {
-    let frame = pomona_wire::encode_for(message, protocol).expect("a message");
-    [&[kind], frame.as_slice()].concat()
+    framed(5, &EngineCommand::Start { sequence: 1, request })
 }
 
 fn bundle() -> TextBundle {

@@ -109,7 +109,7 @@ fn main() -> anyhow::Result<ExitCode> {
             let mut info = serde_json::to_value(backend.build())?;
             info["gpu_limit"] = backend.gpu_limit().into();
             info["mlx_library"] = device::mlx_library().into();
-            info["protocol"] = pomona_common::protocol_versions::PROTOCOL.into();
+            info["protocol"] = pomona_common::protocol::PROTOCOL.into();
             write_line(&info.to_string())?;
         }
         Some(Command::Greedy { model, tokens, count, chunk }) => {

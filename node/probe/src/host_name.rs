@@ -23,7 +23,7 @@ pub fn bonjour_name() -> Option<&'static str> {
 }
 
 /// The names for the certificate that a coordinator's machine issues to itself. A Mac also keeps its host name, which
-/// clients of versions up to 0.4.0 use.
+/// clients may have stored.
 pub fn certified_names(machine: &str) -> Vec<String> {
     let aliases = bonjour_name().into_iter().flat_map(|name| [name.to_owned(), system_name()]);
     std::iter::once(machine.to_owned()).chain(aliases).collect()

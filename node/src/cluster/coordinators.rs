@@ -49,8 +49,8 @@ struct Inner {
     is_revoked: AtomicBool,
     /// Addresses whose last dial failed because of a clock.
     wrong_clocks: Mutex<BTreeSet<SocketAddr>>,
-    /// Addresses whose last dial was refused because another process has this node's identity.
-    duplicate_refusals: Mutex<BTreeSet<SocketAddr>>,
+    /// Why the last dial of each address was refused.
+    refusals: Mutex<BTreeMap<SocketAddr, NodeRefusal>>,
     removals: watch::Sender<Removals>,
     /// Where this node has refused a removed coordinator since it last had a session.
     refused_at: Mutex<Option<SocketAddr>>,
@@ -88,7 +88,7 @@ impl Coordinators {
             woke: Mutex::default(),
             is_revoked: AtomicBool::new(false),
             wrong_clocks: Mutex::default(),
-            duplicate_refusals: Mutex::default(),
+            refusals: Mutex::default(),
             removals: watch::Sender::new(removals),
             refused_at: Mutex::default(),
             fell_silent: Mutex::default(),
@@ -235,27 +235,36 @@ impl Coordinators {
     /// Records how a dial or its session ended.
     pub(crate) fn note_end(&self, address: SocketAddr, error: Option<&LinkError>) {
         let known = self.known_addresses();
-        let note = |addresses: &Mutex<BTreeSet<SocketAddr>>, applies: bool| {
-            let mut addresses = addresses.lock();
-            addresses.retain(|other| *other != address && known.contains(other));
-            if applies {
-                addresses.insert(address);
-            }
-        };
+        let is_other = |other: &SocketAddr| *other != address && known.contains(other);
 
         // A coordinator that refuses this node is in reach, and an operator may be about to mend the cause.
-        if matches!(error, Some(LinkError::Refused(_) | LinkError::ClocksDiffer(_))) {
+        let refusal = error.and_then(|error| NodeRefusal::in_message(&error.to_string()));
+        if refusal.and_then(NodeRefusal::of_versions).is_some()
+            || matches!(error, Some(LinkError::Refused(_) | LinkError::ClocksDiffer(_)))
+        {
             self.note_sign();
         }
 
-        let refusal = error.and_then(|error| NodeRefusal::in_message(&error.to_string()));
-        note(&self.0.wrong_clocks, matches!(error, Some(LinkError::ClocksDiffer(_))));
-        note(&self.0.duplicate_refusals, refusal == Some(NodeRefusal::Duplicate));
+        let mut wrong_clocks = self.0.wrong_clocks.lock();
+        wrong_clocks.retain(is_other);
+        wrong_clocks.extend(matches!(error, Some(LinkError::ClocksDiffer(_))).then_some(address));
+        let mut refusals = self.0.refusals.lock();
+        refusals.retain(|other, _| is_other(other));
+        refusals.extend(refusal.map(|refusal| (address, refusal)));
     }
 
     /// Whether this node has no session because another process has its identity.
     pub(crate) fn is_duplicate(&self) -> bool {
-        !self.any() && !self.0.duplicate_refusals.lock().is_empty()
+        !self.any() && self.0.refusals.lock().values().any(|refusal| *refusal == NodeRefusal::Duplicate)
+    }
+
+    /// The cause and the remedy, if this node has no session because it or a coordinator is too old for the other.
+    pub(crate) fn version_problem(&self) -> Option<(String, &'static str)> {
+        let of_versions = |(address, refusal): (&SocketAddr, &NodeRefusal)| {
+            let (cause, remedy) = refusal.of_versions()?;
+            Some((format!("no session with the coordinator at {address}, as {cause}"), remedy))
+        };
+        if self.any() { None } else { self.0.refusals.lock().iter().find_map(of_versions) }
     }
 
     /// Says in a client's error why no coordinator was asked.
@@ -263,7 +272,8 @@ impl Coordinators {
         if self.is_duplicate() {
             return format!("the coordinators refuse this machine, as {}", duplicate_message());
         }
-        "no coordinator is reachable".to_owned()
+        let with_remedy = |(cause, remedy)| format!("{cause}: {remedy}");
+        self.version_problem().map_or_else(|| "no coordinator is reachable".to_owned(), with_remedy)
     }
 
     /// A coordinator that a wrong clock keeps this node from.
@@ -480,7 +490,7 @@ impl SessionGuard {
             tracing::warn!(coordinator = self.peer, %address, ?faster, "connected over a slower network path than before");
         }
         self.coordinators.0.sessions.lock().insert(self.peer, session.clone());
-        self.coordinators.0.duplicate_refusals.lock().clear();
+        self.coordinators.0.refusals.lock().clear();
         *self.coordinators.0.refused_at.lock() = None;
         self.accepted = Some(session.clone());
     }

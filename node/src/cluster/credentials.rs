@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pomona_common::{ClusterId, HostPort, NodeId, StateFolder, durable};
+use pomona_common::{ClusterId, NodeId, StateFolder, durable};
 use pomona_link::{
     Authority, GivenAddresses, Identity, LinkError, Membership, Role, coordinator_credentials,
 };
@@ -82,17 +82,10 @@ impl Credentials {
 
     /// Stores the coordinators' addresses for the next start.
     pub(crate) fn keep_coordinators(&self, list: &[(u64, SocketAddr)]) -> Result<(), LinkError> {
-        let mut addresses: Vec<SocketAddr> = list.iter().map(|(_, address)| *address).collect();
+        let addresses: Vec<SocketAddr> = list.iter().map(|(_, address)| *address).collect();
         if let Some(state) = self.state_folder() {
             let stored = self.coordinators().unwrap_or_default();
-            let given = GivenAddresses::in_state(state);
-            given.adopt(&stored, &addresses)?;
-            // A version before 0.4.0 reads only this list, for example after an update that went back.
-            for address in given.read().unwrap_or_default().iter().filter_map(HostPort::socket_addr) {
-                if stored.contains(&address) && !addresses.contains(&address) {
-                    addresses.push(address);
-                }
-            }
+            GivenAddresses::in_state(state).adopt(&stored, &addresses)?;
         }
         match self {
             Credentials::Authority { folder, .. } => {

@@ -31,7 +31,7 @@ pub(crate) struct Instructions {
     pub(crate) trial_knobs: Option<KnobSet>,
     /// The cluster's models as last known, also while no coordinator is in reach.
     pub(crate) catalogue: Arc<Vec<ModelRecord>>,
-    /// Models that are pinned here or always kept; `None` until a coordinator of protocol 27 has said so.
+    /// Models that are pinned here or always kept; `None` until a coordinator has said so.
     pub(crate) kept: Option<BTreeSet<ModelName>>,
     /// Models that the planner unloads after a time of their own.
     pub(crate) timed: BTreeSet<ModelName>,

@@ -9,13 +9,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use pomona_admin::attention::clocks::SET_CLOCK;
 use pomona_admin::status::OWN_STATUS;
-use pomona_admin::{Access, AdminError, AdminSocket, ErrorCode, Route, gates};
+use pomona_admin::{AdminError, AdminSocket, ErrorCode, Route};
 use pomona_common::limits;
-use pomona_common::protocol::admin::{AdminCall, MAX_QUERY_RESPONSE_BYTES};
+use pomona_common::protocol::admin::AdminCall;
 use pomona_common::protocol::join::{REVOKED, duplicate_message};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_dispatch::AcceptedCall;
@@ -67,15 +67,13 @@ async fn answer(
     if !is_own || coordinators.is_revoked() {
         return forward(coordinators, &own, request).await;
     }
-    let status = serde_json::json!(own.read(coordinators.is_duplicate()));
+    let status = serde_json::json!(own.read(&coordinators));
     Ok(pomona_api::json_response(StatusCode::OK, &status))
 }
 
 /// Why a coordinator gave no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Miss {
-    /// The coordinator's version cannot serve this call.
-    TooOld,
     /// The coordinator was not told to run the call.
     Silent,
     /// The coordinator was told to run the call, and may have.
@@ -98,27 +96,16 @@ async fn forward(
     let call =
         read_call(request, route.map_or(limits::ADMIN_BODY_BYTES, |route| route.max_body_bytes)).await?;
     let head_timeout = route.map_or(UNKNOWN_ROUTE_TIMEOUT, |route| route.timeout);
-    let is_query = is_read && route.is_none_or(older_coordinators_serve);
-    let query = is_query.then(|| StreamRequest::AdminQuery(call.path.clone()));
     let request = StreamRequest::Admin(Box::new(call));
 
     coordinators.redial().await;
     let mut budget = FAILOVER_TIMEOUT;
     let (mut misses, mut tried) = (Vec::new(), Vec::new());
     // Listed anew each time: a coordinator may have reconnected during the wait for another.
-    while let [session, others @ ..] = &untried(&coordinators, &tried, request.since())[..] {
+    while let [session, others @ ..] = &untried(&coordinators, &tried)[..] {
         let began = Instant::now();
         let attempt_timeout = if others.is_empty() { budget } else { budget.min(READY_TIMEOUT) };
-        let outcome = match &query {
-            _ if session.version() >= request.since() => {
-                send_call(session, &request, attempt_timeout, head_timeout).await
-            }
-            Some(query) if session.version() >= query.since() => {
-                send_query(session, query, attempt_timeout).await
-            }
-            _ => Err(Miss::TooOld),
-        };
-        let miss = match outcome {
+        let miss = match send_call(session, &request, attempt_timeout, head_timeout).await {
             Ok(response) => return Ok(response),
             Err(miss) => miss,
         };
@@ -138,6 +125,9 @@ async fn forward(
     if coordinators.is_duplicate() && misses.is_empty() {
         return Err(AdminError::new(ErrorCode::Unreachable, duplicate_message()));
     }
+    if let Some((cause, remedy)) = coordinators.version_problem().filter(|_| misses.is_empty()) {
+        return Err(AdminError::new(ErrorCode::Unreachable, format!("{cause}: {remedy}")));
+    }
     if let Some(address) = coordinators.with_other_clock().filter(|_| misses.is_empty()) {
         let why = format!("no session with the coordinator at {address}, as {CLOCKS_DIFFER}: {SET_CLOCK}");
         return Err(AdminError::new(ErrorCode::Unreachable, why));
@@ -155,17 +145,11 @@ async fn forward(
     Err(explain(&misses, &coordinators.known_addresses(), is_read))
 }
 
-/// Open sessions that a call has not tried: those of at least `protocol` first, then the nearest.
-fn untried(coordinators: &Coordinators, tried: &[Session], protocol: u16) -> Vec<Session> {
+/// Open sessions that a call has not tried, the nearest first.
+fn untried(coordinators: &Coordinators, tried: &[Session]) -> Vec<Session> {
     let mut sessions = coordinators.open_sessions();
     sessions.retain(|session| tried.iter().all(|old| old.stable_id() != session.stable_id()));
-    sessions.sort_by_key(|session| session.version() < protocol);
     sessions
-}
-
-/// Coordinators before protocol 20 serve a node no streams, and no routes about itself.
-fn older_coordinators_serve(read: &Route) -> bool {
-    *read != gates::EVENTS.route && read.access != Access::OwnNode
 }
 
 async fn read_call(request: Request, max_body_bytes: usize) -> Result<AdminCall, AdminError> {
@@ -195,21 +179,6 @@ async fn send_call(
     response.map_err(|_| Miss::Interrupted)
 }
 
-async fn send_query(
-    session: &Session,
-    query: &StreamRequest,
-    attempt_timeout: Duration,
-) -> Result<Response, Miss> {
-    let Ok(Ok(bytes)) = timeout(attempt_timeout, session.call(query, MAX_QUERY_RESPONSE_BYTES)).await else {
-        return Err(Miss::Silent);
-    };
-    let (status, body) = bytes.split_first_chunk::<2>().ok_or(Miss::Interrupted)?;
-    let response = Response::builder()
-        .status(u16::from_be_bytes(*status))
-        .header(header::CONTENT_TYPE, "application/json");
-    response.body(body.to_vec().into()).map_err(|_| Miss::Interrupted)
-}
-
 /// The error of a call without a response. `known` are the addresses that this node dials.
 fn explain(misses: &[(SocketAddr, Miss)], known: &[SocketAddr], is_read: bool) -> AdminError {
     let unreachable = |why: String| AdminError::new(ErrorCode::Unreachable, why);
@@ -227,12 +196,6 @@ fn explain(misses: &[(SocketAddr, Miss)], known: &[SocketAddr], is_read: bool) -
         return unreachable(format!(
             "the coordinator at {at} does not respond{unchanged}: check that its machine is awake and Pomona is running there"
         ));
-    }
-    if let Some(at) = with(&[Miss::TooOld]) {
-        let why = format!(
-            "the coordinator at {at} runs an older version that does not take this command from other machines: run it there, or update the coordinator"
-        );
-        return AdminError::new(ErrorCode::Forbidden, why);
     }
     let at = listed(known.iter()).map(|at| format!(" at {at}")).unwrap_or_default();
     unreachable(format!(
@@ -253,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_change_is_retried_only_if_no_coordinator_ran_it() {
-        assert!(Miss::Silent.allows_retry(false) && Miss::TooOld.allows_retry(false));
+        assert!(Miss::Silent.allows_retry(false));
         assert!(!Miss::Interrupted.allows_retry(false));
         assert!(Miss::Interrupted.allows_retry(true));
     }
@@ -262,34 +225,15 @@ mod tests {
     fn an_error_names_the_coordinator_and_the_outcome() {
         let [one, two] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         type Misses<'a> = &'a [(SocketAddr, Miss)];
-        let cases: [(Misses<'_>, bool, &str); 5] = [
+        let cases: [(Misses<'_>, bool, &str); 4] = [
             (&[], false, "no coordinator responds at 127.0.0.1:1, so nothing was changed"),
-            (
-                &[(two, Miss::Silent), (one, Miss::TooOld)],
-                false,
-                ":2 does not respond, so nothing was changed",
-            ),
+            (&[(two, Miss::Silent)], false, ":2 does not respond, so nothing was changed"),
             (&[(one, Miss::Silent), (two, Miss::Interrupted)], false, "at 127.0.0.1:2 stopped responding"),
             (&[(two, Miss::Interrupted)], true, ":2 does not respond: check"),
-            (&[(two, Miss::TooOld)], false, ":2 runs an older version"),
         ];
         for (misses, is_read, expected) in cases {
             let message = explain(misses, &[one], is_read).message;
             assert!(message.contains(expected), "{message}");
-        }
-    }
-
-    #[test]
-    fn older_coordinators_get_no_streams_or_own_node_reads() {
-        for (path, is_served) in [
-            ("status", true),
-            ("ping", true),
-            ("gates", true),
-            ("gates/events", false),
-            ("nodes/mini/last-copies", false),
-        ] {
-            let (route, _) = Route::find("GET", &format!("/admin/v1/{path}")).unwrap();
-            assert_eq!(older_coordinators_serve(route), is_served, "{path}");
         }
     }
 }

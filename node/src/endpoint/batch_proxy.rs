@@ -8,7 +8,6 @@ use axum::http::{Response, StatusCode};
 use pomona_api::ErrorReply;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::protocol_versions::BATCH_CALLS_SINCE;
 use pomona_common::{MachineRole, limits};
 use pomona_dispatch::AcceptedCall;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -67,17 +66,7 @@ impl BatchProxy {
         while !self.coordinators.any() && Instant::now() < deadline {
             tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
         }
-        let mut sessions = self.coordinators.open_sessions();
-        let is_old = |session: &pomona_link::Session| session.version() < BATCH_CALLS_SINCE;
-        if let Some(old) = sessions.first().filter(|_| sessions.iter().all(is_old)) {
-            let message = format!(
-                "the coordinator at {} runs an older version without batches: update Pomona on every coordinator",
-                old.remote_address()
-            );
-            return Err(ErrorReply::new(StatusCode::NOT_IMPLEMENTED, "coordinator_too_old", message));
-        }
-        sessions.retain(|session| !is_old(session));
-        for session in sessions {
+        for session in self.coordinators.open_sessions() {
             if let Some(accepted) = AcceptedCall::offer(&session, request, READY_TIMEOUT).await {
                 return Ok(accepted);
             }

@@ -7,7 +7,7 @@
 //! | such a check misses narrowly, or throws | the engine starts |
 //! | no result in time, or another crash | the engine starts, and the next start of the node tests again |
 //! | the program has no `selftest` | the engine starts |
-//! | its libraries do not load, or its first product is wrong | no engine starts |
+//! | its libraries do not load, its first product is wrong, or it names another protocol | no engine starts |
 
 mod command;
 mod record;
@@ -47,9 +47,7 @@ pub(crate) async fn check(program: &Path, stored: Option<Record>) -> Result<Reco
         }
     };
     let identity = Identity::of(program, &info);
-    // An older node cannot read a result that names a newer fast path.
-    let is_misread = |stored: &Record| stored.outcome == Outcome::Unsupported && info.protocol > 0;
-    if let Some(stored) = stored.as_ref().filter(|stored| stored.settles(&identity) && !is_misread(stored)) {
+    if let Some(stored) = stored.as_ref().filter(|stored| stored.settles(&identity)) {
         return Ok(stored.clone());
     }
     tracing::info!(backend = info.backend, "testing a new engine build");
@@ -125,6 +123,7 @@ mod tests {
 
     use pomona_common::machine::report::EngineBuild;
     use pomona_common::machine::selftest::KernelCheck;
+    use pomona_common::protocol::PROTOCOL;
 
     use super::*;
 
@@ -189,7 +188,7 @@ mod tests {
         }
 
         fn set_backend(&self, backend: &str) {
-            let info = serde_json::json!({ "backend": backend, "mlx_library": self.path("mlx/libmlx") });
+            let info = serde_json::json!({ "backend": backend, "mlx_library": self.path("mlx/libmlx"), "protocol": PROTOCOL });
             self.write("info", &format!("echo '{info}'"));
         }
 
@@ -294,7 +293,7 @@ mod tests {
     async fn gpu_limit_is_read_but_excluded_from_build_identity() {
         let engine = StandIn::new();
         for limit in [1_u64 << 30, 2 << 30] {
-            engine.write("info", &format!("echo '{{\"gpu_limit\": {limit}}}'"));
+            engine.write("info", &format!("echo '{{\"gpu_limit\": {limit}, \"protocol\": {PROTOCOL}}}'"));
             assert_eq!(info(&engine.path("engine")).await.unwrap().gpu_limit, Some(limit));
             assert_eq!(engine.start().await.1, 1);
         }
@@ -306,6 +305,15 @@ mod tests {
         engine.write("info", "echo 'Error: the product is wrong' >&2; exit 1");
         let fault = EngineFault::Failed("the product is wrong".into());
         assert_eq!(engine.start().await, (Err(fault), 0));
+    }
+
+    #[tokio::test]
+    async fn an_engine_of_another_protocol_is_refused() {
+        let engine = StandIn::new();
+        for (info, protocol) in [("{}", 0), (r#"{"protocol": 29}"#, 29), (r#"{"protocol": 31}"#, 31)] {
+            engine.write("info", &format!("echo '{info}'"));
+            assert_eq!(engine.start().await, (Err(EngineFault::OtherProtocol(protocol)), 0));
+        }
     }
 
     #[tokio::test]

@@ -146,8 +146,7 @@ impl KvFetcher {
         // The nearest is the best relay.
         reachable.sort_by_key(|coordinator| coordinator.rtt_us);
         for coordinator in reachable {
-            let session = self.coordinators.session(coordinator.number);
-            let Some(session) = session.filter(|session| session.version() >= message.since()) else {
+            let Some(session) = self.coordinators.session(coordinator.number) else {
                 continue;
             };
             match ask(&session, &message).await {

@@ -2,7 +2,6 @@
 //! sees. A turn that may not be copied never leaves the machine.
 
 use pomona_cluster_config::Config;
-use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::{MachineRole, NodeId, Request, Task};
 use pomona_routing::standby::{has_private_key, refuses_copy};
 use tokio::sync::mpsc;
@@ -68,10 +67,7 @@ async fn send_all(id: NodeId, mut waiting: mpsc::Receiver<Request>, coordinators
         // Always the same one, so that a turn replaces its conversation's waiting one.
         let mut numbers: Vec<_> = coordinators.reachable().iter().map(|one| one.number).collect();
         numbers.sort_unstable();
-        let session = numbers
-            .into_iter()
-            .filter_map(|number| coordinators.session(number))
-            .find(|session| session.version() >= STAGES_SINCE);
+        let session = numbers.into_iter().find_map(|number| coordinators.session(number));
         if let Some(session) = session
             && let Err(error) = pomona_dispatch::request_copy(&session, id, request).await
         {

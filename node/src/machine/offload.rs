@@ -83,7 +83,7 @@ fn milliseconds(time: Duration) -> u64 {
     time.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
-/// Reads the state that the node in this folder wrote last; `None` if it wrote none, as versions before 0.3.0 do.
+/// Reads the state that the node in this folder wrote last; `None` if it wrote none.
 pub fn read(folder: &Path) -> Option<OffloadState> {
     serde_json::from_slice(&fs::read(folder.join(STATE_FILE)).ok()?).ok()
 }

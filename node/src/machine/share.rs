@@ -1,13 +1,11 @@
 //! Enforces `node.share`. The node decides by itself, so an older or lagging coordinator cannot overrule the owner.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use pomona_common::machine::conditions::Supply;
-use pomona_common::{Audience, Failure, NodeId, Request, RequestId, Share};
+use pomona_common::{Audience, Failure, NodeId, Request, Share};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +26,7 @@ pub struct ShareState {
     pub others: usize,
 }
 
-/// Reads the state that the node in this folder wrote last; `None` if it wrote none, as versions before 0.5.0 do.
+/// Reads the state that the node in this folder wrote last; `None` if it wrote none.
 pub fn read(folder: &Path) -> Option<ShareState> {
     serde_json::from_slice(&fs::read(folder.join(STATE_FILE)).ok()?).ok()
 }
@@ -41,15 +39,7 @@ struct Shared {
     node: NodeId,
     setting: watch::Sender<Share>,
     declines: watch::Sender<bool>,
-    /// The owner's requests at this node's endpoint, each with its number of guards.
-    own: Mutex<BTreeMap<RequestId, usize>>,
     others: TaskTracker,
-}
-
-/// Marks a request as the owner's until it is dropped.
-pub(crate) struct OwnRequest {
-    gate: ShareGate,
-    id: RequestId,
 }
 
 impl ShareGate {
@@ -59,7 +49,6 @@ impl ShareGate {
             setting: watch::Sender::new(setting),
             // The supply is unknown until the first reading.
             declines: watch::Sender::new(setting.declines(Some(Supply::Battery))),
-            own: Mutex::default(),
             others: TaskTracker::new(),
         }))
     }
@@ -76,16 +65,8 @@ impl ShareGate {
         Audience::of(self.0.node, *self.0.declines.borrow())
     }
 
-    /// Remembers a request of this machine: a coordinator before 0.5.0 sends it back without its origin.
-    pub(crate) fn remember(&self, request: &Request) -> Option<OwnRequest> {
-        (request.hints.origin == Some(self.0.node)).then(|| {
-            *self.0.own.lock().entry(request.id).or_default() += 1;
-            OwnRequest { gate: self.clone(), id: request.id }
-        })
-    }
-
     pub(crate) fn check(&self, request: &Request) -> Result<(), Failure> {
-        if !self.audience().includes(self.origin(request)) {
+        if !self.audience().includes(request.hints.origin) {
             return Err(Failure::declined(&request.model, "its machine"));
         }
         Ok(())
@@ -93,12 +74,7 @@ impl ShareGate {
 
     /// Counts another person's request until the token is dropped; `None` for the owner's.
     pub(crate) fn count(&self, request: &Request) -> Option<TaskTrackerToken> {
-        (self.origin(request) != Some(self.0.node)).then(|| self.0.others.token())
-    }
-
-    fn origin(&self, request: &Request) -> Option<NodeId> {
-        let is_remembered = self.0.own.lock().contains_key(&request.id);
-        if is_remembered { Some(self.0.node) } else { request.hints.origin }
+        (request.hints.origin != Some(self.0.node)).then(|| self.0.others.token())
     }
 
     /// Follows the setting and the machine's supply until the stop.
@@ -131,36 +107,20 @@ impl ShareGate {
     }
 }
 
-impl Drop for OwnRequest {
-    fn drop(&mut self) {
-        let mut own = self.gate.0.own.lock();
-        if let Some(guards) = own.remove(&self.id).filter(|guards| *guards > 1) {
-            own.insert(self.id, guards - 1);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn request(id: u128, origin: Option<u128>) -> Request {
-        let mut request = Request { id: RequestId::from_bits(id), ..Request::new("m".parse().unwrap()) };
+    fn request(origin: Option<u128>) -> Request {
+        let mut request = Request::new("m".parse().unwrap());
         request.hints.origin = origin.map(NodeId::from_bits);
         request
     }
 
     #[test]
-    fn a_declining_node_knows_its_own_requests_also_without_their_origin() {
+    fn a_declining_node_takes_only_its_own_requests() {
         let gate = ShareGate::new(NodeId::from_bits(1), Share::Never);
-        let admits = |id, origin| gate.check(&request(id, origin)).is_ok();
-        assert_eq!([admits(7, Some(1)), admits(7, Some(2)), admits(7, None)], [true, false, false]);
-
-        let [first, second] = [(); 2].map(|()| gate.remember(&request(7, Some(1))));
-        let _visitor = gate.remember(&request(8, None));
-        drop(first);
-        assert_eq!([admits(7, None), admits(8, None)], [true, false]);
-        drop(second);
-        assert!(!admits(7, None));
+        let admits = |origin| gate.check(&request(origin)).is_ok();
+        assert_eq!([admits(Some(1)), admits(Some(2)), admits(None)], [true, false, false]);
     }
 }

@@ -165,6 +165,7 @@ impl ClusterMembership {
         endpoint.close().await;
         match refused {
             Ok(_) if code == Some(CloseCode::Revoked) => Err(LinkError::Revoked),
+            Ok(_) if session.has_ended_as_outdated() => Err(LinkError::Outdated(address)),
             Ok(why) => Err(LinkError::Closed(why)),
             Err(_) => Ok((session.peer().role.coordinator(), round_trip)),
         }

@@ -11,7 +11,6 @@ const HOSTS: [&str; 4] = ["huggingface.co", "www.huggingface.co", "hf.co", "www.
 const DEFAULT_REVISION: &str = "main";
 /// The scheme of the hub's file system, whose paths follow the name at once.
 const FILE_SYSTEM: &str = "hf://";
-/// Released nodes refuse another hub's URL with these words too.
 const OTHER_HUB: &str = "is not a URL of the configured hub";
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,6 @@
 
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
-use pomona_common::protocol_versions::QUORUM_SINCE;
 use pomona_link::{LinkError, Session};
 
 use super::{REMOVED, WELCOME_TIMEOUT};
@@ -31,10 +30,6 @@ pub(super) async fn admit(
 
 /// Asks without a hello, after which the coordinator would send requests.
 async fn ask_quorum(session: &Session) -> Option<CoordinatorFacts> {
-    if session.version() < QUORUM_SINCE {
-        return None;
-    }
-
     let (mut send, mut receive) = session.open().await.ok()?;
     send.send(&NodeMessage::Facts(Box::default())).await.ok()?;
     match receive.expect(WELCOME_TIMEOUT).await.ok()? {

@@ -106,7 +106,6 @@ impl Requests {
             StreamRequest::Blob(request) => blobs::serve(&self.blobs, *request, (send, receive)).await,
             // Only coordinators answer these.
             StreamRequest::Spill(_)
-            | StreamRequest::AdminQuery(_)
             | StreamRequest::PermitKv(_)
             | StreamRequest::Batch(_)
             | StreamRequest::Admin(_) => Ok(()),
@@ -119,8 +118,6 @@ impl Requests {
         send: FrameSender,
         receive: FrameReceiver,
     ) -> Result<(), LinkError> {
-        let model = self.ingress.model(request.model.as_str());
-        let kv_bytes_per_token = model.map_or(0, |model| model.kv_bytes_per_token);
         let is_copy = matches!(request.task, Task::Copy { .. });
         let (other, mut declines) = (self.ingress.share.count(&request), self.ingress.share.declines());
         let answer = if self.drain.begun.is_cancelled() {
@@ -133,7 +130,7 @@ impl Requests {
         let may_be_declined = other.is_some() && answer.is_ok();
         let declined = async { declines.wait_for(|declines| *declines).await.is_ok() };
         tokio::select! {
-            served = pomona_dispatch::serve(answer, kv_bytes_per_token, (send, receive)) => served,
+            served = pomona_dispatch::serve(answer, (send, receive)) => served,
             // No client waits for it, so it does not delay a stop.
             () = self.drain.begun.cancelled(), if is_copy => Ok(()),
             // The coordinator continues it elsewhere.

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::pull::{self, Hub, HubSource, Progress, PullError, Puller};
-use crate::store::vault::{State, Vault};
+use crate::store::vault::Vault;
 use crate::store::{exists_as_spelt, is_stored, partial_folder};
 
 /// More downloads would only share the link.
@@ -90,7 +90,6 @@ impl StoreRequests {
 
     fn pull(&self, model: ModelName, source: &str, token: Option<HubToken>) -> Result<StoreReply, String> {
         let source = HubSource::parse(source, &self.hub_endpoint)?;
-        self.check_writable()?;
         let mut downloads = self.downloads();
         if let Some(running) = downloads.get(&model).filter(|download| download.is_running()) {
             return if running.cancel.is_cancelled() {
@@ -115,7 +114,15 @@ impl StoreRequests {
         let cancel = self.stop.child_token();
         let (hub, puller) = (self.hub(token), self.puller.clone());
         let (name, cancelled, stop) = (model.clone(), cancel.clone(), self.stop.clone());
+        let (vault, runtime) = (self.vault.clone(), tokio::runtime::Handle::current());
         let download = move || {
+            // The timer runs on the node's runtime. A task of its own ends with that runtime, and so does this wait.
+            let wait = cancelled.clone().run_until_cancelled_owned(async move { vault.writable().await });
+            match runtime.block_on(runtime.spawn(wait)) {
+                Ok(Some(Ok(()))) => {}
+                Ok(Some(Err(why))) => return drop(sender.send_replace(StoreReply::Failed(why.to_string()))),
+                Ok(None) | Err(_) => return,
+            }
             let mut report = |Progress { file, done, total }| {
                 sender.send_replace(StoreReply::Pulling { file, done, total });
             };
@@ -149,19 +156,6 @@ impl StoreRequests {
             cache: None,
             retries: pull::Retries::LONG,
             range_bytes: pull::RANGE_BYTES,
-        }
-    }
-
-    /// Refuses while a model would be written outside a rented machine's encrypted volume.
-    fn check_writable(&self) -> Result<(), String> {
-        self.vault.reattach();
-        match self.vault.state() {
-            State::Closed | State::Open => Ok(()),
-            State::Opening => {
-                Err("its encrypted volume is still being mounted: pull again in a minute".to_owned())
-            }
-            State::Failed(why) => Err(why),
-            State::Ended => Err("it is shutting down".to_owned()),
         }
     }
 
@@ -249,14 +243,32 @@ mod tests {
     #[tokio::test]
     async fn a_pull_does_not_join_a_cancelled_download_that_is_stalled() {
         let state = tempfile::tempdir().unwrap();
-        let (requests, _hub) = requests(state.path());
+        let (requests, hub) = requests(state.path());
         let model: ModelName = "o/a".parse().unwrap();
         assert!(is_pulling(&requests.serve(pull_of("o/a", "o/a")).await));
+        let _stalled = tokio::task::spawn_blocking(move || hub.accept()).await.unwrap().unwrap();
         let removed = requests.serve(StoreRequest::Remove(model.clone())).await;
         assert_eq!(removed, StoreReply::Done);
         assert_eq!(requests.state(&model), StoreReply::Idle);
         let reply = requests.serve(pull_of("o/a", "o/a")).await;
         assert!(matches!(reply, StoreReply::Failed(why) if why.contains("has not ended yet")));
+    }
+
+    #[tokio::test]
+    async fn a_pull_waits_for_the_volume_and_fails_if_the_node_stops_first() {
+        let state = tempfile::tempdir().unwrap();
+        let (requests, hub) = requests(state.path());
+        let model: ModelName = "o/a".parse().unwrap();
+        assert!(requests.vault.begin());
+
+        assert!(is_pulling(&requests.serve(pull_of("o/a", "o/a")).await));
+        let mut download = requests.downloads()[&model].state.clone();
+        requests.vault.close().unwrap();
+
+        let ended = download.wait_for(|state| !is_pulling(state)).await.unwrap().clone();
+        assert_eq!(ended, StoreReply::Failed("this node is shutting down".to_owned()));
+        hub.set_nonblocking(true).unwrap();
+        assert!(hub.accept().is_err(), "nothing was downloaded");
     }
 
     #[test]

@@ -20,7 +20,6 @@ use crate::engines::adopted::Adopted;
 pub(super) const RECORD: &str = "pomona.json";
 pub(super) const MANIFEST: &str = "pomona.manifest";
 
-/// Versions before 0.4.0 read only the record's fields.
 #[derive(Debug, Serialize, Deserialize)]
 struct RecordFile {
     #[serde(flatten)]

@@ -28,6 +28,7 @@ const MAX_IMAGE_SIZE: &str = "8t";
 const PROGRAM: &str = "hdiutil";
 /// Bytes copied between two checks for a shutdown.
 const COPY_BLOCK_BYTES: usize = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between attempts to attach a volume that was open before.
 const REATTACH_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -41,6 +42,15 @@ pub(crate) enum State {
     /// Nothing may be written to the store, where it would lie in the clear.
     Failed(String),
     /// The node stops or leaves: the volume is not opened again.
+    Ended,
+}
+
+/// Why no model may be written.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unwritable {
+    #[error("{0}")]
+    Failed(String),
+    #[error("this node is shutting down")]
     Ended,
 }
 
@@ -84,6 +94,19 @@ impl Vault {
     pub(crate) fn state(&self) -> State {
         let state = self.lock().clone();
         if state == State::Open && self.is_ejected() { State::Opening } else { state }
+    }
+
+    /// Waits until models may be written, so that none is stored outside the encrypted volume.
+    pub(crate) async fn writable(self: &Arc<Self>) -> Result<(), Unwritable> {
+        loop {
+            self.reattach();
+            match self.state() {
+                State::Closed | State::Open => return Ok(()),
+                State::Opening => tokio::time::sleep(POLL_INTERVAL).await,
+                State::Failed(why) => return Err(Unwritable::Failed(why)),
+                State::Ended => return Err(Unwritable::Ended),
+            }
+        }
     }
 
     fn is_ejected(&self) -> bool {

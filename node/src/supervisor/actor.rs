@@ -275,7 +275,6 @@ impl Actor {
         let has_disk_cache = engine.is_none_or(|engine| self.settings.has_disk_cache(engine));
         self.models
             .refusal_of(request)
-            .or_else(|| engine?.refusal(request))
             .or_else(|| Sequences::refusal_of_copy(request, has_disk_cache))
             .or_else(|| self.refusal_of_length(request))
             .or_else(|| self.settings.refusal(request, &self.shared.machine))

@@ -259,7 +259,6 @@ impl Engine {
 
     pub(super) fn describe(&self, view: &mut EngineView) {
         view.pid = self.process().and_then(EngineProcess::pid);
-        view.protocol = self.process().map(EngineProcess::protocol);
         view.crashes = self
             .failures
             .lasting_crashes()

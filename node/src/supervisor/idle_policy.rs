@@ -25,7 +25,7 @@ impl IdlePolicy {
     /// The time without a request after which a model becomes dormant; `None` if it stays in memory.
     pub(super) fn limit(&self, model: &ModelName, machine: &MachineNow) -> Option<Duration> {
         let instructions = self.instructions.borrow();
-        // A coordinator before 0.5.0 does not say what is pinned.
+        // A member keeps its models until a coordinator has said which are pinned.
         let is_kept =
             instructions.kept.as_ref().map_or(self.keys.role().is_some(), |kept| kept.contains(model));
         let has_policy = is_kept || instructions.timed.contains(model);

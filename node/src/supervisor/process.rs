@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use pomona_common::Failure;
 use pomona_common::machine::launch_limits::{LAUNCH_LIMITS_VARIABLE, LaunchLimits};
 use pomona_common::machine::selftest::{DISABLE_VARIABLE, FastPath, WRONG_CHECKS_VARIABLE};
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::protocol_versions::{PROTOCOL, REUSE_SINCE, SPEEDS_SINCE, STAGES_SINCE, TUNING_SINCE};
-use pomona_common::{Failure, Request};
 use pomona_wire::WireError;
 use tokio::io::{AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -55,8 +54,6 @@ pub(super) struct Clearance {
     /// See [`WRONG_CHECKS_VARIABLE`].
     pub(super) wrong_checks: Vec<String>,
     pub(super) launch_limits: LaunchLimits,
-    /// The protocol that `pomona-engine` has named, 0 if it has named none.
-    pub(super) mlx_protocol: Option<u16>,
 }
 
 /// A running engine. Dropping it kills the process.
@@ -64,8 +61,8 @@ pub(super) struct EngineProcess {
     child: Child,
     commands: mpsc::Sender<EngineCommand>,
     events: mpsc::Receiver<EngineEvent>,
-    /// `None` for the echo and adopted engines, which have none of the optional features.
-    mlx_protocol: Option<u16>,
+    /// The echo and adopted engines have no caches, transfers, drafts or tuning.
+    is_mlx: bool,
     /// Reader and writer of the pipes; they end with it.
     _tasks: JoinSet<()>,
 }
@@ -107,12 +104,10 @@ impl EngineProcess {
         };
         let (commands, outgoing) = mpsc::channel(COMMANDS);
         let (incoming, events) = mpsc::channel(EVENTS);
-        // The other engines are this very program.
-        let protocol = clearance.mlx_protocol.unwrap_or(PROTOCOL);
         let mut tasks = JoinSet::new();
-        tasks.spawn(write_commands(outgoing, stdin, protocol, incoming.downgrade()));
+        tasks.spawn(write_commands(outgoing, stdin, incoming.downgrade()));
         tasks.spawn(read_events(stdout, incoming));
-        Ok(Self { child, commands, events, mlx_protocol: clearance.mlx_protocol, _tasks: tasks })
+        Ok(Self { child, commands, events, is_mlx: matches!(program, EngineProgram::Mlx(_)), _tasks: tasks })
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
@@ -120,38 +115,13 @@ impl EngineProcess {
     }
 
     pub(super) fn is_mlx(&self) -> bool {
-        self.mlx_protocol.is_some()
+        self.is_mlx
     }
 
-    pub(super) fn protocol(&self) -> u16 {
-        self.mlx_protocol.unwrap_or(PROTOCOL)
-    }
-
-    /// Why it cannot take a request, if so. Known before the grant, so that the next target is asked at once.
-    pub(super) fn refusal(&self, request: &Request) -> Option<Failure> {
-        pomona_wire::unmet_need(request, self.protocol())
-    }
-
-    /// Whether it knows [`EngineCommand::FetchStages`], and the tasks `Copy` and `Stage`.
-    pub(super) fn supports_stages(&self) -> bool {
-        self.mlx_protocol.is_some_and(|protocol| protocol >= STAGES_SINCE)
-    }
-
-    /// Asks for a report, and before it for the speeds if it knows them.
+    /// Asks for the speeds, and then for a report.
     pub(super) fn ask_for_report(&self) {
-        if self.protocol() >= SPEEDS_SINCE {
-            self.send(EngineCommand::ReportSpeeds);
-        }
+        self.send(EngineCommand::ReportSpeeds);
         self.send(EngineCommand::Report);
-    }
-
-    /// Whether it knows the commands of [`REUSE_SINCE`]. An older engine exits on them.
-    pub(super) fn supports_reuse(&self) -> bool {
-        self.mlx_protocol.is_some_and(|protocol| protocol >= REUSE_SINCE)
-    }
-
-    pub(super) fn supports_tuning(&self) -> bool {
-        self.mlx_protocol.is_some_and(|protocol| protocol >= TUNING_SINCE)
     }
 
     /// The next event; `None` at the end of its pipe. Cancel-safe.
@@ -195,16 +165,15 @@ impl EngineProcess {
     }
 }
 
-/// Writes commands in the shapes of `protocol`. A start that cannot be encoded fails its sequence through `events`,
-/// which is weak because the end of that channel tells of the engine's end.
+/// Writes commands. A start that cannot be encoded fails its sequence through `events`, which is weak because the end
+/// of that channel tells of the engine's end.
 async fn write_commands(
     mut commands: mpsc::Receiver<EngineCommand>,
     mut pipe: impl AsyncWrite + Unpin,
-    protocol: u16,
     events: mpsc::WeakSender<EngineEvent>,
 ) {
     while let Some(command) = commands.recv().await {
-        match pomona_wire::encode_for(&command, protocol) {
+        match pomona_wire::encode(&command) {
             Ok(frame) => {
                 if pipe.write_all(&frame).await.is_err() {
                     return;
@@ -249,8 +218,7 @@ async fn read_events(pipe: ChildStdout, events: mpsc::Sender<EngineEvent>) {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::protocol_versions::VISION_SINCE;
-    use pomona_common::request::PromptImage;
+    use pomona_common::Request;
     use pomona_wire::Message;
 
     use super::*;
@@ -267,26 +235,11 @@ mod tests {
         drop(commands);
         let (incoming, mut events) = mpsc::channel(1);
         let mut pipe = Vec::<u8>::new();
-        write_commands(outgoing, &mut pipe, PROTOCOL, incoming.downgrade()).await;
+        write_commands(outgoing, &mut pipe, incoming.downgrade()).await;
         assert!(matches!(
             events.try_recv(),
             Ok(EngineEvent::Sequence { sequence: 7, event: GenerationEvent::Failed(_) })
         ));
         assert_eq!(pipe, pomona_wire::encode(&EngineCommand::Report).unwrap());
-    }
-
-    #[tokio::test]
-    async fn an_old_engine_refuses_only_requests_with_images() {
-        let text = Request::new("m".parse().unwrap());
-        let mut with_image = text.clone();
-        with_image.images.push(PromptImage { start: 0, end: 8, width: 64, height: 128, file: [0].into() });
-        for (protocol, is_blind) in [(0, true), (VISION_SINCE - 1, true), (VISION_SINCE, false)] {
-            let clearance = Clearance { mlx_protocol: Some(protocol), ..Clearance::default() };
-            let program = EngineProgram::Mlx("cat".into());
-            let engine = EngineProcess::spawn(&program, ProgressTimeouts::default(), &clearance).unwrap();
-            assert_eq!(engine.refusal(&text), None);
-            let refusal = engine.refusal(&with_image);
-            assert_eq!(refusal.as_ref().and_then(Failure::update_for_images).is_some(), is_blind);
-        }
     }
 }

@@ -49,7 +49,6 @@ impl SelfTest {
                 } else {
                     record.outcome.wrong_checks().to_vec()
                 },
-                mlx_protocol: Some(record.protocol()),
                 ..Clearance::default()
             });
         }

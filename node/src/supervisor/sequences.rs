@@ -249,7 +249,7 @@ impl Sequences {
         models: &Models,
         engine: Option<&EngineProcess>,
     ) {
-        let Some(engine) = engine.filter(|engine| engine.supports_reuse()) else {
+        let Some(engine) = engine.filter(|engine| engine.is_mlx()) else {
             return;
         };
         let kv = &mut pending.request;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::stall_cause::StallCause;
-use pomona_common::protocol_versions::{AGENT_PACE_SINCE, GPU_LIMITS_SINCE};
 use pomona_common::{Class, EngineKnobs, Failure, ModelRecord, Request, ShedLevel, Slo, SloSet};
 use pomona_node_decide::tuning::{TuningConditions, TuningPermit};
 use pomona_node_decide::turns::Target;
@@ -129,8 +128,7 @@ impl Settings {
     /// Sends the share of its memory budget that the engine has under these limits.
     pub(super) fn limit_memory(&mut self, limits: &GpuLimits, engine: Option<&EngineProcess>) {
         let share = limits.memory.as_ref().map_or(WHOLE_BUDGET, |limit| limit.percent);
-        let engine =
-            engine.filter(|engine| share != self.memory_share && engine.protocol() >= GPU_LIMITS_SINCE);
+        let engine = engine.filter(|_| share != self.memory_share);
 
         if engine.is_some_and(|engine| engine.send(EngineCommand::MemoryShare(share))) {
             self.memory_share = share;
@@ -188,7 +186,7 @@ impl Settings {
     ) -> Option<u32> {
         let comfort = self.instructions.borrow().comfort;
         let pace = self.agent_pacer.as_mut()?.look(machine.warmth(), comfort, has_agents, machine.read_at());
-        let engine = engine.filter(|engine| engine.protocol() >= AGENT_PACE_SINCE)?;
+        let engine = engine?;
         if pace != self.agent_pace && engine.send(EngineCommand::AgentPace(pace)) {
             self.agent_pace = pace;
         }

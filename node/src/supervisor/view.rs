@@ -26,8 +26,6 @@ pub(super) type TestLoads = BTreeMap<ModelName, (ModelRecord, TestLoad)>;
 pub(crate) struct EngineView {
     /// Process id while it runs.
     pub(crate) pid: Option<u32>,
-    /// The engine's version of the protocol while it runs.
-    pub(super) protocol: Option<u16>,
     /// The process that does the work, where that is a server of another program.
     pub(crate) serves: Option<u32>,
     pub(crate) report: Option<Arc<EngineReport>>,
@@ -58,7 +56,7 @@ pub(crate) struct EngineView {
     pub(crate) loading: BTreeMap<ModelName, (u64, u64)>,
     /// Models that could not be loaded, and why.
     pub(crate) failed: BTreeMap<ModelName, String>,
-    /// Configured KV budget. Under an automatic budget it is the default, which older coordinators reserve.
+    /// Configured KV budget, or the default under an automatic one.
     pub(crate) kv_budget_bytes: u64,
     pub(crate) capacity: NodeCapacity,
     pub(crate) gpu_limits: GpuLimits,

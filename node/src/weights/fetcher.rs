@@ -31,13 +31,11 @@ use crate::cluster::credentials::Credentials;
 use crate::cluster::neighbours::Neighbours;
 use crate::pull::Hub;
 use crate::store::record::recorded;
-use crate::store::vault::{State, Vault};
+use crate::store::vault::{Unwritable, Vault};
 use crate::store::{Store, exists_as_spelt, fetch_folder, folder_of_name};
 
 /// Orders that may wait; coordinators repeat changed ones.
 const ORDER_QUEUE_CAPACITY: usize = 64;
-/// Poll interval while the store's volume opens.
-const VAULT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time after the start in which the neighbours on the LAN are discovered.
 const LAN_DISCOVERY_TIME: Duration = Duration::from_secs(3);
 /// Interval between log lines about a fetch's progress.
@@ -385,22 +383,12 @@ impl FetchWorker {
         })
     }
 
-    /// Waits until models may be written, so that none is stored outside the encrypted volume.
     async fn writable(&self, name: &ModelName) -> Result<(), FetchError> {
-        loop {
-            self.vault.reattach();
-            match self.vault.state() {
-                State::Closed | State::Open => return Ok(()),
-                State::Opening => tokio::time::sleep(VAULT_POLL_INTERVAL).await,
-                State::Failed(why) => {
-                    return Err(FetchError::NoSource(name.to_string(), SourceFault::refusal(why)));
-                }
-                State::Ended => {
-                    let why = SourceFault::interruption("this node is shutting down");
-                    return Err(FetchError::NoSource(name.to_string(), why));
-                }
-            }
-        }
+        let fault = |error: Unwritable| match error {
+            Unwritable::Failed(why) => SourceFault::refusal(why),
+            Unwritable::Ended => SourceFault::interruption(error.to_string()),
+        };
+        self.vault.writable().await.map_err(|error| FetchError::NoSource(name.to_string(), fault(error)))
     }
 
     fn fetch<'a>(

@@ -169,7 +169,7 @@ impl Responder {
 
                 send.send(&*manifest).await?;
                 if let Some(origin) = origin {
-                    // An older node has left after the manifest.
+                    // The receiver may have left after the manifest.
                     let _ = send.send(&origin).await;
                 }
                 send.finish();

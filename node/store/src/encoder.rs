@@ -51,7 +51,7 @@ pub enum Pooling {
     Cls,
     Mean,
     Last,
-    /// The last token, for its logits of `yes` and `no`. Older releases refuse the model, and quote this name.
+    /// The last token, for its logits of `yes` and `no`. Stored digests cover this name.
     #[serde(rename = "yes and no, which needs Pomona 0.4.0")]
     YesNo,
 }
@@ -60,7 +60,7 @@ pub enum Pooling {
 #[serde(default)]
 struct Section {
     pooling: Option<Pooling>,
-    /// Replaces `pooling`, so that older releases refuse a model whose modules they would skip.
+    /// Replaces `pooling` in a model with dense layers. Stored digests cover it.
     pooling_before_dense: Option<Pooling>,
     dense: Vec<DenseLayer>,
     prompts: BTreeMap<String, String>,

@@ -1,5 +1,5 @@
 //! Brings a published folder into the layout that every release reads, before it enters a store. Stored folders stay as
-//! they are, so their digests keep matching the catalogue and those that older nodes compute.
+//! they are, so their digests keep matching the catalogue.
 
 mod own_head;
 

@@ -41,7 +41,6 @@ with sync_playwright() as playwright:
     access.other_ways_in_are_refused(chromium, tab, invitation)
     macs.a_node_manages_itself_until_it_gets_a_grant(chromium)
     macs.a_second_tab_shares_the_session(tab)
-    overview.an_older_coordinator_shows_its_warnings(tab)
     models.a_model_is_found_pulled_and_removed(tab)
     activity.events_keep_what_is_over(tab)
     macs.a_mac_is_renamed(tab)

@@ -10,8 +10,6 @@ from pathlib import Path
 from playwright.sync_api import Browser, Page, expect
 
 from harness import (
-    LAST_COPY,
-    MARKUP,
     MODEL,
     ORIGIN,
     PICTURES,
@@ -203,18 +201,6 @@ def a_hot_laptop_hands_over(page: Page) -> None:
 def set_watts(watts: int) -> None:
     script = Path(SETUP["readings"])
     script.write_text(json.dumps(json.loads(script.read_text()) | {"power_watts": watts}))
-
-
-def an_older_coordinator_shows_its_warnings(operator: Page) -> None:
-    page = operator.context.new_page()
-    page.route(re.compile("/admin/(attention|usage/series)"), lambda route: route.fulfill(status=404))
-    status = {"not_ready": ["`coder` cannot answer"], "last_copies": [LAST_COPY]}
-    page.route("**/admin/status", lambda route: route.fulfill(json=status))
-    page.goto(ORIGIN)
-    expect(page.get_by_role("region", name="Warnings")).to_contain_text(
-        f"not ready coder cannot answer.at risk The last copy of {MARKUP} (5 GiB) is on mini-9"
-    )
-    page.close()
 
 
 def time_frames(page: Page) -> None:

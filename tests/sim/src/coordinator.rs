@@ -21,7 +21,6 @@ use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::node_facts::NodeFacts;
-use pomona_common::protocol_versions::PROTOCOL;
 use pomona_common::{Audience, ModelRecord, NodeId, Request, Shedding, limits};
 use pomona_decide::dispatch::{InFlightRequests, RequestKind, shows_people};
 use pomona_decide::gates::are_counted;
@@ -180,7 +179,6 @@ impl Coordinator {
         let seen = self.sessions.iter().filter_map(|(id, connected)| {
             let (at, report) = connected.report.as_ref()?;
             let node = NodeInventory::of(NodeSessionView {
-                protocol: PROTOCOL,
                 report,
                 report_age: report_age(awake - at),
                 facts: &connected.facts,

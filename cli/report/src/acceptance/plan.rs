@@ -119,11 +119,6 @@ impl Plan {
         if !gone.is_empty() {
             return Some(format!("{gone} left, or unloaded the model"));
         }
-        // Only a coordinator before 0.7.0 adds a machine.
-        let is_new = |id: &NodeId| self.machines.iter().all(|machine| machine.id != *id);
-        if let Some((_, node)) = view.nodes.iter().find(|(id, _)| is_new(id)) {
-            return Some(format!("{} began to serve the model", node.name));
-        }
         (view.knobs != self.baseline).then(|| "another command changed the knobs".into())
     }
 

@@ -12,15 +12,14 @@ use super::{Endpoint, QUERY_TIMEOUT};
 #[derive(Debug, Deserialize)]
 pub(crate) struct ModelEntry {
     pub(crate) id: String,
-    /// The model that this name leads to, if it is an alias; absent at older endpoints.
+    /// The model that this name leads to, if it is an alias.
     pub(crate) alias_of: Option<String>,
     /// The usable context; the trained one while no node has loaded the model.
     pub(crate) context_window: u32,
-    /// Absent at older endpoints.
     pub(crate) trained_context_window: Option<u32>,
-    /// Absent for adopted models, and at older endpoints.
+    /// Absent for adopted models.
     pub(crate) task: Option<ModelTask>,
-    /// Whether it takes images; absent at older endpoints.
+    /// Whether it takes images.
     pub(crate) vision: Option<bool>,
     /// Whether only machines have it whose owners decline this client.
     #[serde(default)]

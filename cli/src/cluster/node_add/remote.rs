@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use pomona_admin::network_check::{Denial, NetworkCheck};
 use pomona_common::NodeId;
 
@@ -60,12 +60,7 @@ impl Remote {
         let output = self.run("unpack", &[name], Input::Nothing, STEP_TIMEOUT)?;
         let advice = "check its free space, and give --package an archive for that system";
         self.require(&output, "unpack and run the package", advice)?;
-        let version = printable(fact(&output.stdout, "version").unwrap_or_default());
-        ensure!(
-            fact(&output.stdout, "current").is_some(),
-            "this package ({version}) is older than `pomona node add`: give --package a newer one"
-        );
-        Ok(version)
+        Ok(printable(fact(&output.stdout, "version").unwrap_or_default()))
     }
 
     /// Joins with the staged program. The inner error is that program's reason.

@@ -102,9 +102,6 @@ unpack() {
     tar --no-same-owner -xzf "$work/$1" -C "$work"
     version=$("$unpacked" --version)
     fact version "${version#pomona }"
-    if "$unpacked" node add --help >/dev/null 2>&1; then
-        fact current yes
-    fi
 }
 
 join() {

@@ -9,7 +9,7 @@ use pomona_common::platform::is_macos;
 use crate::host::part::Part;
 use crate::host::root;
 use crate::host::service::{launchd, load, run, systemd};
-use crate::host::settings::absolute;
+use crate::host::settings::{Settings, absolute};
 use crate::terminal::tables;
 
 /// An installed service.
@@ -17,28 +17,21 @@ use crate::terminal::tables;
 pub(crate) struct Installed {
     pub(crate) part: Part,
     pub(crate) program: PathBuf,
-    content: String,
+    state: Option<String>,
 }
 
 impl Installed {
     /// The services of this machine, on any state folder.
     pub(crate) fn all() -> Vec<Self> {
-        let read = |part: Part| {
-            let content = definition(part)?;
-            let program = if is_macos() { program_in_plist(&content) } else { program_in_unit(&content) };
-            Some(Self { part, program: program?, content })
+        let installed = |part: Part| {
+            let (program, mut settings) = read(&definition(part)?)?;
+            Some(Self { part, program: program?, state: settings.variables.remove("POMONA_STATE") })
         };
-        Part::ALL.into_iter().filter_map(read).collect()
+        Part::ALL.into_iter().filter_map(installed).collect()
     }
 
     pub(crate) fn has_state(&self, state: &Path) -> bool {
-        let state = absolute(state);
-        let state = state.to_string_lossy();
-        self.content.contains(&if is_macos() {
-            launchd::variable("POMONA_STATE", &state)
-        } else {
-            systemd::variable("POMONA_STATE", &state)
-        })
+        self.state.as_deref() == Some(&absolute(state).to_string_lossy())
     }
 }
 
@@ -100,26 +93,28 @@ fn target(part: Part) -> String {
     format!("system/dev.pomona.{part}")
 }
 
-fn path(part: Part) -> PathBuf {
+pub(super) fn path(part: Part) -> PathBuf {
     if is_macos() { launchd::path(part) } else { systemd::path(part) }
 }
 
-fn definition(part: Part) -> Option<String> {
-    let content = std::fs::read_to_string(path(part)).ok();
+fn definition(part: Part) -> Option<Vec<u8>> {
+    let content = std::fs::read(path(part)).ok();
     if is_macos() || content.is_some() {
         return content;
     }
     // systemd also reads units from other folders.
     let root = root::of_test().map(|root| format!("--root={}", root.display()));
     let shown = Command::new("systemctl").arg("cat").arg(systemd::unit(part)).args(root).output().ok()?;
-    String::from_utf8(shown.stdout).ok()
+    Some(shown.stdout)
 }
 
-fn program_in_plist(content: &str) -> Option<PathBuf> {
-    let (_, arguments) = content.split_once("<key>ProgramArguments</key>")?;
-    let (word, _) = arguments.split_once("<string>")?.1.split_once("</string>")?;
-    let word = word.replace("&lt;", "<").replace("&gt;", ">");
-    Some(word.replace("&amp;", "&").into())
+/// The program and the settings in a service's file. A unit that was edited by hand may have settings alone.
+pub(super) fn read(content: &[u8]) -> Option<(Option<PathBuf>, Settings)> {
+    if is_macos() {
+        return launchd::read(content).map(|(program, settings)| (Some(program), settings));
+    }
+    let unit = str::from_utf8(content).ok()?;
+    Some((program_in_unit(unit), systemd::settings(unit)))
 }
 
 fn program_in_unit(content: &str) -> Option<PathBuf> {
@@ -145,7 +140,7 @@ mod tests {
         service.program = "/opt/a & <b> \"c\" \\ 100% $HOME &lt;/pomona".into();
         let plist = launchd::installation(&service).content;
         let unit = systemd::installation(&service).content;
-        assert_eq!(program_in_plist(&plist).as_ref(), Some(&service.program));
+        assert_eq!(launchd::read(plist.as_bytes()).unwrap().0, service.program);
         assert_eq!(program_in_unit(&unit).as_ref(), Some(&service.program));
         assert_eq!(program_in_unit("ExecStart=\"/cut"), None);
     }

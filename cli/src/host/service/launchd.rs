@@ -1,6 +1,10 @@
 //! A launchd daemon: `launchd.plist(5)`, `launchctl(1)`.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde_json::json;
 
 use crate::host::log_rotation::log_path;
 use crate::host::part::Part;
@@ -12,9 +16,12 @@ pub(super) fn path(part: Part) -> PathBuf {
     root::join(format!("Library/LaunchDaemons/dev.pomona.{part}.plist"))
 }
 
-/// The line that sets an environment variable.
-pub(super) fn variable(name: &str, value: &str) -> String {
-    format!("    <key>{}</key><string>{}</string>\n", escaped(name), escaped(value))
+/// The keys of a daemon's property list that Pomona reads back.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Daemon {
+    program_arguments: Vec<String>,
+    environment_variables: BTreeMap<String, plist::Value>,
 }
 
 pub(super) fn installation(service: &Service) -> Installation {
@@ -35,73 +42,36 @@ pub(super) fn installation(service: &Service) -> Installation {
 }
 
 fn plist(service: &Service, label: &str, log: &str) -> String {
-    let string = |text: &str| format!("<string>{}</string>", escaped(text));
-    let arguments: Vec<String> =
-        service.arguments().iter().map(|word| format!("    {}\n", string(word))).collect();
-    let environment: Vec<String> =
-        service.environment.iter().map(|(name, value)| variable(name, value)).collect();
-    // Restarted when it fails, not when it ends well: a rented machine that has left stays away.
-    // Interactive: launchd would slow a standard job down, and its engine with it.
     // No `NumberOfFiles`: in a daemon it also sets the system's `kern.maxfiles`. The process raises its own limit.
-    format!(
-        r#"<?xml version="1.0" encoding="UTF-8"?>
-<!DOCTYPE plist PUBLIC "-//Apple//DTD PLIST 1.0//EN" "http://www.apple.com/DTDs/PropertyList-1.0.dtd">
-<plist version="1.0">
-<dict>
-  <key>Label</key>{label}
-  <key>ProgramArguments</key>
-  <array>
-{arguments}  </array>
-  <key>EnvironmentVariables</key>
-  <dict>
-{environment}  </dict>
-  <key>UserName</key>{user}
-  <key>RunAtLoad</key><true/>
-  <key>KeepAlive</key>
-  <dict><key>SuccessfulExit</key><false/></dict>
-  <key>ThrottleInterval</key><integer>2</integer>
-  <key>ExitTimeOut</key><integer>20</integer>
-  <key>ProcessType</key><string>Interactive</string>
-  <key>StandardErrorPath</key>{log}
-</dict>
-</plist>
-"#,
-        label = string(label),
-        arguments = arguments.concat(),
-        environment = environment.concat(),
-        user = string(&service.user),
-        log = string(log),
-    )
+    let daemon = json!({
+        "Label": label,
+        "ProgramArguments": service.arguments(),
+        "EnvironmentVariables": BTreeMap::from_iter(service.environment.clone()),
+        "UserName": service.user,
+        "RunAtLoad": true,
+        // Restarted when it fails, not when it ends well: a rented machine that has left stays away.
+        "KeepAlive": { "SuccessfulExit": false },
+        "ThrottleInterval": 2,
+        "ExitTimeOut": 20,
+        // launchd would slow a standard job down, and its engine with it.
+        "ProcessType": "Interactive",
+        "StandardErrorPath": log,
+    });
+    let mut xml = Vec::new();
+    // Strings, numbers and flags always go into memory.
+    let _ = plist::to_writer_xml(&mut xml, &daemon);
+    String::from_utf8_lossy(&xml).into_owned() + "\n"
 }
 
-/// Reads the configuration file and the variables from a property list that Pomona wrote.
-pub(super) fn settings(content: &str) -> Settings {
-    let mut arguments = between(content, "<array>", "</array>").split("<string>");
-    let file = arguments.find(|word| word.starts_with("--config<")).and_then(|_| arguments.next());
-    let entries = between(content, "<key>EnvironmentVariables</key>", "</dict>").split("<key>");
-    let variable = |entry: &str| {
-        let (name, rest) = entry.split_once("</key>")?;
-        Some((unescaped(name), unescaped(between(rest, "<string>", "</string>"))))
-    };
-    Settings {
-        file: file.map(|word| unescaped(between(word, "", "</string>")).into()),
-        variables: entries.filter_map(variable).collect(),
-        ..Settings::default()
-    }
-}
-
-fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
-    let inner = text.split_once(start).and_then(|(_, rest)| rest.split_once(end));
-    inner.map_or("", |(inner, _)| inner)
-}
-
-fn unescaped(text: &str) -> String {
-    text.replace("&lt;", "<").replace("&gt;", ">").replace("&#13;", "\r").replace("&amp;", "&")
-}
-
-/// An XML parser would turn a bare carriage return into a newline.
-fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\r', "&#13;")
+/// Reads the program, its configuration file and its variables from a property list.
+pub(super) fn read(content: &[u8]) -> Option<(PathBuf, Settings)> {
+    let Daemon { program_arguments, environment_variables } = plist::from_bytes(content).ok()?;
+    let file = program_arguments.iter().skip_while(|word| *word != "--config").nth(1).map(PathBuf::from);
+    // launchd ignores variables that are no strings.
+    let variables =
+        environment_variables.into_iter().filter_map(|(name, value)| Some((name, value.into_string()?)));
+    let settings = Settings { file, variables: variables.collect(), ..Settings::default() };
+    Some((program_arguments.first()?.into(), settings))
 }
 
 #[cfg(test)]
@@ -110,30 +80,39 @@ mod tests {
     use crate::host::service::samples::awkward;
 
     #[test]
-    fn settings_are_read_back_from_the_file() {
+    fn settings_are_read_back_from_xml_and_from_the_binary_form() {
         let service = awkward();
-        let read = settings(&installation(&service).content);
-        assert_eq!(read.file, service.config);
-        let written = std::collections::BTreeMap::from_iter(service.environment);
-        assert_eq!(read.variables, written);
+        let xml = installation(&service).content.into_bytes();
+        let mut binary = Vec::new();
+        plist::from_bytes::<plist::Value>(&xml).unwrap().to_writer_binary(&mut binary).unwrap();
+
+        for content in [xml, binary] {
+            let (program, settings) = read(&content).unwrap();
+            assert_eq!((&program, &settings.file), (&service.program, &service.config));
+            assert_eq!(settings.variables, BTreeMap::from_iter(service.environment.clone()));
+        }
+    }
+
+    #[test]
+    fn a_file_of_0_10_0_is_read() {
+        let (program, settings) = read(include_bytes!("launchd-0.10.0.plist")).unwrap();
+
+        assert_eq!(program, PathBuf::from("/opt/pomona & co/pomona"));
+        assert_eq!(settings.file, Some("/opt/pomona & co/pomona.toml".into()));
+        assert_eq!(settings.variables["POMONA_NODE_NAME"], "Ada's <mini>");
+        assert_eq!(settings.variables["MLX_TEXT"], " a\nb\rc ");
     }
 
     #[test]
     fn a_daemon_runs_as_its_user_with_everything_escaped() {
         let made = installation(&awkward());
         assert_eq!(made.path, PathBuf::from("/Library/LaunchDaemons/dev.pomona.node.plist"));
-        for part in [
-            "<key>UserName</key><string>ada</string>",
-            "<string>/opt/pomona &amp; co/pomona</string>\n    <string>--config</string>",
-            "<key>POMONA_NODE_NAME</key><string>Ada's &lt;mini&gt; \\ $HOME</string>",
-            "<key>MLX_TEXT</key><string>\"a\" &lt;/dict&gt; &amp; %h\nUser=b&#13;User=c</string>",
-            "<dict><key>SuccessfulExit</key><false/></dict>",
-            "<key>StandardErrorPath</key><string>/home/ada/100%/node.log</string>",
-        ] {
-            assert!(made.content.contains(part), "{part}: {}", made.content);
-        }
-        assert!(!made.content.contains("ResourceLimits"), "{}", made.content);
-        assert_eq!(made.content.matches("<dict>").count(), made.content.matches("</dict>").count());
+        let daemon: serde_json::Value = plist::from_bytes(made.content.as_bytes()).unwrap();
+        assert_eq!(daemon["UserName"], "ada");
+        assert_eq!(daemon["KeepAlive"], json!({ "SuccessfulExit": false }));
+        assert_eq!(daemon["StandardErrorPath"], "/home/ada/100%/node.log");
+        // An XML parser would turn a bare carriage return into a newline.
+        assert!(!made.content.contains('\r') && !made.content.contains("ResourceLimits"), "{}", made.content);
         let last = &made.load.last().map(|(command, may_fail)| (command.join(" "), *may_fail));
         let bootstrap = "launchctl bootstrap system /Library/LaunchDaemons/dev.pomona.node.plist";
         assert_eq!(*last, Some((bootstrap.to_owned(), false)));

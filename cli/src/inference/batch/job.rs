@@ -67,13 +67,12 @@ pub(super) struct Details {
     metered_tokens: u64,
     machines: Vec<Machine>,
     pub(super) waiting: Option<String>,
-    /// Absent from coordinators before 0.8.0.
     pub(super) speed_limit: Option<String>,
-    /// Absent while the job has no rate, and from coordinators before 0.9.0.
+    /// Absent while the job has no rate.
     pub(super) estimated_end_at: Option<u64>,
     pub(super) end_warning: Option<String>,
     copies_warning: Option<String>,
-    /// The nodes that could take its lines now. Absent for several models, and from coordinators before 0.7.0.
+    /// The nodes that could take its lines now. Absent for several models.
     pub(super) eligible_nodes: Option<Vec<NodeId>>,
 }
 

@@ -39,6 +39,7 @@ pub(super) fn own_lines(screen: Screen, summary: &[String], endpoints: &str) -> 
 /// The nodes, those that need attention first.
 pub(crate) fn by_urgency(status: &Status) -> Vec<&NodeStatus> {
     let rank = |node: &NodeStatus| match node.state() {
+        _ if node.refused => 1,
         _ if node.stopped => 2,
         NodeState::Lost => 0,
         NodeState::Crashing | NodeState::Degraded | NodeState::Unapproved | NodeState::NotStarted => 1,

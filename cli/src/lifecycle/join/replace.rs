@@ -141,10 +141,6 @@ fn stop(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
     }
     process::stop(config, Part::Node)?;
     process::stop(config, Part::Coordinator)?;
-    ensure!(
-        !Machine::of(config).serves_admin(),
-        "an older version of Pomona is running here: stop it with Ctrl-C"
-    );
     Ok(())
 }
 

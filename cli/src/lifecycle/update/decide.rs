@@ -48,18 +48,9 @@ pub(super) fn may_drain(status: Option<&Status>, node: &str) -> Result<Availabil
     Err("no other machine can take over")
 }
 
+/// A package that cannot name its stored version counts as older.
 pub(super) fn is_downgrade(installed: Option<u8>, staged: Option<u8>) -> bool {
-    installed.zip(staged).is_some_and(|(installed, staged)| staged < installed)
-}
-
-/// The stored versions of the releases that cannot be asked for theirs.
-pub(super) fn stored_by_release(version: &str) -> Option<u8> {
-    match version {
-        "pomona 0.1.0" => Some(12),
-        "pomona 0.2.0" => Some(14),
-        "pomona 0.3.0" => Some(17),
-        _ => None,
-    }
+    staged < installed
 }
 
 /// Judges by the file's name. A renamed archive is judged by whether its programs run.
@@ -153,8 +144,8 @@ mod tests {
 
     #[test]
     fn a_release_that_reads_less_is_a_downgrade() {
-        assert!(is_downgrade(Some(18), stored_by_release("pomona 0.3.0")));
-        assert!(!is_downgrade(stored_by_release("pomona 0.2.0"), Some(18)));
+        assert!(is_downgrade(Some(18), Some(17)) && is_downgrade(Some(18), None));
+        assert!(!is_downgrade(Some(14), Some(18)));
         assert!(!is_downgrade(Some(18), Some(18)));
         assert!(!is_downgrade(None, Some(12)));
     }

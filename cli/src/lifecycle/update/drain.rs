@@ -51,7 +51,7 @@ impl Drain {
         try_wait_until(Duration::from_secs(within_s) + GRACE, || {
             interrupt::check()?;
             let held = last_copies::holdings(config, &self.node).ok();
-            Ok(held.is_none_or(|(held, _)| held.models.is_empty()))
+            Ok(held.is_none_or(|held| held.models.is_empty()))
         })?;
         Ok(())
     }

@@ -87,8 +87,7 @@ pub(super) fn version(installation: &Installation) -> String {
 pub(super) fn stored_version(installation: &Installation) -> Option<u8> {
     let mut query = Command::new(installation.pomona());
     let printed = output(query.args(["update", "--stored-version"]), QUERY_TIMEOUT).ok();
-    let told = printed.and_then(|text| text.parse().ok());
-    told.or_else(|| decide::stored_by_release(&version(installation)))
+    printed?.parse().ok()
 }
 
 /// Returns what a command prints, or fails with its errors.

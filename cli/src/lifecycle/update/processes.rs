@@ -58,23 +58,13 @@ pub(super) struct Trial<'a> {
 }
 
 impl Processes {
-    pub(super) fn find(
-        config: &Config,
-        services: Vec<Part>,
-        status: Option<&Status>,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn find(config: &Config, services: Vec<Part>, status: Option<&Status>) -> Self {
         let mut running: Vec<Process> = Vec::new();
         for part in Part::ALL {
-            let has_service = services.contains(&part);
-            if !runs(config, part, has_service) {
+            let Some(settings) = Machine::of(config).running(part) else {
                 continue;
-            }
-            let settings = Machine::of(config).running(part).unwrap_or_default();
-            let is_service = has_service && !settings.on_terminal;
-            ensure!(
-                is_service || settings.pid.is_some(),
-                "the running {part} is too old to be stopped from here, so nothing was changed: stop it with Ctrl-C first"
-            );
+            };
+            let is_service = services.contains(&part) && !settings.on_terminal;
             match running.last_mut().filter(|other| other.pid.is_some() && other.pid == settings.pid) {
                 // Services run one part each.
                 Some(both) => (both.command, both.is_service) = ("up".to_owned(), false),
@@ -87,12 +77,12 @@ impl Processes {
                 }),
             }
         }
-        Ok(Self {
+        Self {
             services,
             running,
             had_leader: status.is_some_and(|status| status.raft.leader.is_some()),
             was_connected: status.is_some_and(|status| is_connected(config, status)),
-        })
+        }
     }
 
     /// Adds what ran before a failed update, and has been down since.
@@ -131,7 +121,7 @@ impl Processes {
         }
         let is_quiet = || {
             !saved_state::is_in_use(&config.state)
-                && !Part::ALL.into_iter().any(|part| runs(config, part, false))
+                && !Part::ALL.into_iter().any(|part| Machine::of(config).runs(part))
                 && !self.running.iter().any(|process| process.runs(config))
         };
         ensure!(
@@ -185,7 +175,7 @@ impl Process {
     }
 
     fn runs(&self, config: &Config) -> bool {
-        self.parts().all(|part| runs(config, part, self.pid.is_none()))
+        self.parts().all(|part| Machine::of(config).runs(part))
     }
 
     fn line(&self) -> String {
@@ -241,12 +231,6 @@ impl Drop for Trial<'_> {
             let _ = child.wait();
         }
     }
-}
-
-/// With `may_be_oldest`, also finds 0.1.0.
-fn runs(config: &Config, part: Part, may_be_oldest: bool) -> bool {
-    let machine = Machine::of(config);
-    if may_be_oldest { machine.runs_in_any_version(part) } else { machine.runs(part) }
 }
 
 fn is_connected(config: &Config, status: &Status) -> bool {

@@ -145,7 +145,7 @@ impl Shared {
             "max_tokens": self.shape.tokens, "ignore_eos": true, "stream": true, "stream_options": { "include_usage": true },
         });
         let nodes = self.nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
-        // Older endpoints know only the last two, which keep this load away from laptops and clouds.
+        // The last two keep this load away from laptops and clouds.
         let headers = [
             ("x-pomona-class", class.as_str()),
             (Hints::NODES_HEADER, &nodes),

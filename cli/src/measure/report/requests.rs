@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail, ensure};
 use chrono::{DateTime, Days, Local, NaiveDate, NaiveTime, TimeZone};
-use pomona_admin::{ErrorCode, usage};
+use pomona_admin::usage;
 use pomona_cluster_config::Config;
 use pomona_ledger::{FoundRequests, Month, PastRequest, RequestQuery};
 use pomona_report::document::{
@@ -27,12 +27,7 @@ pub(super) fn are_asked_for(report: &Report) -> bool {
 
 pub(super) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Result<()> {
     let query = query(report, &Local::now())?;
-    let found = match admin::call(config, &usage::REQUESTS, [], &query) {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {
-            bail!("the coordinator is too old to list requests: update it")
-        }
-        found => found?,
-    };
+    let found = admin::call(config, &usage::REQUESTS, [], &query)?;
 
     for why in &found.incomplete {
         tables::inform(&format!("warning: records may be missing: {}", printable(why)));

@@ -69,7 +69,7 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
             None => return Err(error),
         },
     }
-    // The destination is too old to download or has no way to this hub, so it copies the model from here.
+    // The destination has no way to this hub, so it copies the model from here.
     wait_for_catalogue(config, &store_here(config, model)?)?;
     let pull = admin::call(config, &api::PULL, [], &copy)
         .with_context(|| format!("{model} is stored on this machine, but not copied to {node}"))?;
@@ -77,13 +77,11 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
 }
 
 fn detour(refusal: &anyhow::Error) -> Option<Detour> {
-    let code = admin::code(refusal)?;
-    // Without a grant, or with an old coordinator, a copy cannot be asked for either.
-    if matches!(code, ErrorCode::Forbidden | ErrorCode::UnknownRoute) {
+    // Without a grant, a copy cannot be asked for either.
+    if admin::code(refusal)? == ErrorCode::Forbidden {
         return Some(Detour::StoreHere);
     }
-    let is_too_old = code == ErrorCode::Conflict && refusal.to_string().contains(api::TOO_OLD_TO_DOWNLOAD);
-    (is_too_old || has_other_hub(refusal)).then_some(Detour::CopyFromHere)
+    has_other_hub(refusal).then_some(Detour::CopyFromHere)
 }
 
 /// Ends this process with its input. A line before that is a cancellation; without one the server has ended, and
@@ -165,11 +163,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_old_versions_and_viewers_download_on_this_machine() {
-        let too_old = "Pomona on mini-1 is too old to download on request: update it";
+    fn a_viewer_downloads_on_this_machine() {
         for (code, message, expected) in [
-            (ErrorCode::Conflict, too_old, Some(Detour::CopyFromHere)),
-            (ErrorCode::UnknownRoute, "", Some(Detour::StoreHere)),
             (ErrorCode::Forbidden, "", Some(Detour::StoreHere)),
             (ErrorCode::Conflict, "mini-1 cannot take the model", None),
             (ErrorCode::Unavailable, "16 pulls are running", None),

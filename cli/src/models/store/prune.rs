@@ -50,14 +50,7 @@ pub(crate) fn prune(config: &Config, options: &Prune, json: bool) -> anyhow::Res
 
 /// Leaves out this machine's draft models, which are in use without being loaded under their own name.
 fn spare_copies(config: &Config, node: &str) -> anyhow::Result<Vec<SpareCopy>> {
-    let mut spare = match admin::call(config, &api::SPARE_COPIES, [&node], &()) {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {
-            bail!(
-                "the coordinator is too old for `pomona model prune`: update it, or use `pomona model remove`"
-            )
-        }
-        spare => spare?,
-    };
+    let mut spare = admin::call(config, &api::SPARE_COPIES, [&node], &())?;
     let settings = running_config(config, Part::Node).models;
     spare.retain(|copy| settings.values().all(|model| model.draft_model.as_ref() != Some(&copy.model)));
     Ok(spare)

@@ -1,7 +1,6 @@
 //! `model pull --node` and `--pool`: starts a pull in the cluster, and shows its progress.
 
-use anyhow::{bail, ensure};
-use pomona_admin::ErrorCode;
+use anyhow::ensure;
 use pomona_admin::models::{self as api, NodeProblem, NodeProgress, Pull, PullRequest, Stage};
 use pomona_cluster_config::Config;
 use pomona_common::protocol::store::HubToken;
@@ -43,11 +42,11 @@ pub(super) fn pull(
 
     let copy_from_here = || {
         // An import may take minutes, and a misspelt node must leave nothing behind.
-        start(config, &PullRequest { dry_run: true, ..copy.clone() })?;
+        admin::call(config, &api::PULL, [], &PullRequest { dry_run: true, ..copy.clone() })?;
         wait_for_catalogue(config, &source.store(config, &copy.model, progress)?)?;
-        start(config, &copy)
+        admin::call(config, &api::PULL, [], &copy)
     };
-    let (pull, is_from_here) = match is_from_hub.then(|| start(config, &request)) {
+    let (pull, is_from_here) = match is_from_hub.then(|| admin::call(config, &api::PULL, [], &request)) {
         Some(Err(refusal)) if has_other_hub(&refusal) => (copy_from_here()?, true),
         Some(started) => (started?, false),
         None => (copy_from_here()?, true),
@@ -84,7 +83,7 @@ pub(super) fn pull(
 /// to no other hub.
 pub(super) fn with_download(config: &Config, copy: &PullRequest, source: &str) -> PullRequest {
     let may_be_rented = || {
-        let targets = start(config, &PullRequest { dry_run: true, ..copy.clone() });
+        let targets = admin::call(config, &api::PULL, [], &PullRequest { dry_run: true, ..copy.clone() });
         targets.ok().is_none_or(|pull| is_for_rented(config, &pull))
     };
 
@@ -141,16 +140,6 @@ pub(super) fn report(
     }
     ensure!(failures.is_empty(), "{model} did not arrive on {}", failures.join("\nnor on "));
     Ok(())
-}
-
-fn start(config: &Config, request: &PullRequest) -> anyhow::Result<Pull> {
-    match admin::call(config, &api::PULL, [], request) {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => bail!(
-            "the coordinator is too old for --node and --pool: update it, or pull the model here and run `pomona model place {} --pin NODE`",
-            request.model
-        ),
-        started => started,
-    }
 }
 
 /// Waits until the cluster offers exactly what was imported.

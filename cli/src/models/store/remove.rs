@@ -63,12 +63,7 @@ fn remove_in_cluster(
     scope: &RemovalScope,
     json: bool,
 ) -> anyhow::Result<()> {
-    let removal = match admin::call(config, &api::REMOVE_COPIES, [name], scope) {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => bail!(
-            "the coordinator is too old for --node and --all: update it, or run `pomona model remove {name}` on each machine"
-        ),
-        removal => removal?,
-    };
+    let removal = admin::call(config, &api::REMOVE_COPIES, [name], scope)?;
     if json {
         tables::print_json(&removal);
     } else {
@@ -114,12 +109,9 @@ fn remove_here(config: &Config, name: &ModelName) -> anyhow::Result<()> {
             }
         }
         Err(error) => {
-            let is_older = admin::code(&error) == Some(ErrorCode::UnknownRoute);
-            if !(is_older && admin::call(config, &api::REMOVE, [name], &()).is_ok()) {
-                tables::inform(&format!(
-                    "Other copies and the catalogue are unchanged, and were not checked: {error:#}"
-                ));
-            }
+            tables::inform(&format!(
+                "Other copies and the catalogue are unchanged, and were not checked: {error:#}"
+            ));
         }
     }
     Ok(())
@@ -157,10 +149,7 @@ fn remove_absent(config: &Config, name: &ModelName) -> anyhow::Result<()> {
         let records = records.chain(listed.into_iter().map(|model| model.record));
         return not_here(name, "is not stored", records.map(|record| record.name));
     }
-    let copies = match admin::call(config, &api::COPIES, [name], &()) {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => Copies::default(),
-        copies => copies?,
-    };
+    let copies = admin::call(config, &api::COPIES, [name], &())?;
     // No error: scripts run this command on every machine.
     if !copies.nodes.is_empty() {
         tables::inform(&format!(

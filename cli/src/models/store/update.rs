@@ -1,7 +1,6 @@
 //! A pull that changes a served model: shows the update until the new version answers, or has failed.
 
 use anyhow::{Context, bail};
-use pomona_admin::ErrorCode;
 use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
 use pomona_admin::operators::WHOAMI;
 use pomona_cluster_config::Config;
@@ -32,7 +31,7 @@ pub(super) fn served(config: &Config) -> Served {
         models.extend(pomona_node::saved_catalogue(&machine.node_folder()));
     }
     let is_alone = !machine.has_coordinator() && !machine.is_member();
-    if is_alone && machine.runs_in_any_version(Part::Node) {
+    if is_alone && machine.runs(Part::Node) {
         models = scan(&folder(config));
     }
     let identity = machine.is_member().then(|| admin::get(config, &WHOAMI).ok());
@@ -64,12 +63,8 @@ pub(super) fn finish(
         ));
     }
     let fetch = || admin::call(config, &api::UPDATE_PROGRESS, [name], &());
-    let is_offered = machine.runs_in_any_version(Part::Node)
-        || (machine.has_coordinator() && store_node::is_needed(config));
+    let is_offered = machine.runs(Part::Node) || (machine.has_coordinator() && store_node::is_needed(config));
     let outcome = match fetch() {
-        Err(error) if admin::code(&error) == Some(ErrorCode::UnknownRoute) => {
-            Err("the coordinator's Pomona is too old to update models: update it first".to_owned())
-        }
         Ok(_) if is_offered => {
             progress.inform(&format!(
                 "{name} has changed. The old version serves until the new one has loaded; keep this machine awake. The update continues after Ctrl-C."

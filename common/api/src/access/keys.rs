@@ -126,7 +126,7 @@ impl Access {
         let is_allowed = match (&caller.key, &self.metrics_keys) {
             (None, _) => true,
             (Some((_, key)), Some(names)) => names.contains(&key.name),
-            // Scrapers that were set up for version 0.1.0 have such a key.
+            // The manual gives scrapers such a key.
             (Some((_, key)), None) => key.terms == KeyTerms::default(),
         };
         is_allowed.then_some(()).ok_or(Denied::Metrics)

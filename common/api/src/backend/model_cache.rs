@@ -11,7 +11,7 @@ use pomona_common::{ModelDigests, ModelName, ModelRecord, SamplingDefaults};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-/// Time after a failed load during which requests do not wait for another: older nodes cannot send settings at all.
+/// Time after a failed load during which requests do not wait for another.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Bounds the cache where models come and go.
 const MAX_MODELS: usize = 1024;

@@ -18,8 +18,7 @@ pub fn stop_pair() -> (StopHandle, StopSignal) {
 }
 
 impl StopHandle {
-    /// The engine ends the answer and sends its accounting as the last event. Older peers ignore this: they stop when the
-    /// answer is dropped.
+    /// The engine ends the answer and sends its accounting as the last event.
     pub fn stop(&mut self) {
         if let Some(say) = self.0.take() {
             // The answer may have ended already.

@@ -23,7 +23,6 @@ pub async fn sees<B: Backend>(backend: &B, model: &ModelRecord) -> bool {
 pub(crate) async fn require_blind<B: Backend>(backend: &B, model: &ModelRecord) -> Result<(), Failure> {
     match backend.vision(model).await {
         Ok(None) => Ok(()),
-        Err(failure) if failure.update_for_images().is_some() => Ok(()),
         Ok(Some(_)) | Err(_) => Err(Failure::vision_unknown(&model.name)),
     }
 }

@@ -19,12 +19,11 @@ use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::answer_plan::starter;
 use crate::pipeline::fill;
-use crate::pipeline::resolve::{Resolved, resolve};
+use crate::pipeline::resolve::resolve;
 use crate::pipeline::running::Running;
 use crate::pipeline::start::Start;
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Endpoint};
-use crate::request::images;
 use crate::telemetry::caller_semaphore::CallerPermit;
 use crate::telemetry::reported::Reported;
 use crate::telemetry::usage::Tally;
@@ -56,7 +55,7 @@ pub(crate) async fn begin<B: Backend>(
     classified: &mut Option<(Class, ClassReason)>,
 ) -> Result<Running, Refusal> {
     let began = Instant::now();
-    let mut request = fill::with_model(&**backend, caller, request).await?;
+    let request = fill::with_model(&**backend, caller, request).await?;
     redial_if_missing(&**backend, caller, &request.model).await;
     let (model, (class, class_reason)) =
         authorize(&**backend, (endpoint, &request), caller, headers, classified)?;
@@ -71,35 +70,27 @@ pub(crate) async fn begin<B: Backend>(
     let ingress_stats = backend.ingress_stats();
     let permit = admit(&**backend, caller, class, class_reason).inspect_err(note_refusal)?;
     let lane = (class, body_bytes + request.stored_bytes);
-    let (streams, plans, asked, unseen_images, resolved) = loop {
-        let resolved = resolve(&**backend, request, &model, lane, caller).await;
-        let (prepared, resolved) = resolved.inspect_err(note_refusal)?;
-        request = prepared;
-        lease.shrink_to(&request);
-        let mut start = Start {
-            sampling: sampling_for(&**backend, &request, &model).await,
-            id,
-            request: &request,
-            resolved: &resolved,
-            model: &model,
-            class: (class, class_reason),
-            caller,
-            origin: origin_of(&**backend, caller),
-            pools: pools.clone(),
-            only_nodes: &only_nodes,
-            is_spilled: headers.contains_key(SPILLED_HEADER),
-            longest: u32::MAX,
-        };
-        match start.generate(&**backend, reservation.as_ref()).await {
-            Ok((streams, plans)) => {
-                let asked = start.info(&streams, began, backend.slo(class));
-                let unseen_images = start.unseen_images(&streams);
-                break (streams, plans, asked, unseen_images, resolved);
-            }
-            // The request has only notes by now, so a second round is the last.
-            Err(refusal) => check_retry_with_notes(refusal, &resolved).inspect_err(note_refusal)?,
-        }
+    let (request, resolved) =
+        resolve(&**backend, request, &model, lane, caller).await.inspect_err(note_refusal)?;
+    lease.shrink_to(&request);
+    let mut start = Start {
+        sampling: sampling_for(&**backend, &request, &model).await,
+        id,
+        request: &request,
+        resolved: &resolved,
+        model: &model,
+        class: (class, class_reason),
+        caller,
+        origin: origin_of(&**backend, caller),
+        pools,
+        only_nodes: &only_nodes,
+        is_spilled: headers.contains_key(SPILLED_HEADER),
+        longest: u32::MAX,
     };
+    let (streams, plans) =
+        start.generate(&**backend, reservation.as_ref()).await.inspect_err(note_refusal)?;
+    let asked = start.info(&streams, began, backend.slo(class));
+    let unseen_images = start.unseen_images(&streams);
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
         timeouts: backend.timeouts(),
@@ -137,22 +128,6 @@ fn admit(
     stats.count(class, reason);
     tracing::debug!(reason = reason.as_str(), "request admitted");
     Ok(permit)
-}
-
-/// Passes if a request was refused for its images by machines that are too old, and notes may replace them.
-fn check_retry_with_notes(refusal: Refusal, resolved: &Resolved) -> Result<(), Refusal> {
-    let update = match &refusal {
-        Refusal::Failed(failure) if resolved.images() > 0 => failure.update_for_images(),
-        _ => None,
-    };
-    let Some(update) = update else {
-        return Err(refusal);
-    };
-    if resolved.prompts.iter().any(|prompt| prompt.has_new_image) {
-        return Err(images::needs_update(update).into());
-    }
-    tracing::debug!(update, "images become notes");
-    Ok(())
 }
 
 /// Whether a refusal misses the SLO. A request that rules machines out is promised none, and a batch line runs again.

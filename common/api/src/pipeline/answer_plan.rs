@@ -6,7 +6,6 @@ use futures_util::future::BoxFuture;
 use pomona_common::{Failure, Request, Task, TextRequest};
 use tracing::{Instrument, Span};
 
-use crate::backend::context_limit::in_tokens;
 use crate::backend::{Backend, GenerationStream};
 
 /// An answer that is being started.
@@ -22,8 +21,6 @@ pub(crate) struct AnswerPlan {
     /// The seed for other programs' servers, if the client has named one.
     pub(crate) seed: Option<u64>,
     pub(crate) is_cache_fill: bool,
-    /// Number of the prompt's tokens, or an estimate.
-    pub(crate) prompt_tokens: u32,
     /// Prompt tokens that a key has yet to pay. The answers to one prompt share it, unless it is scored.
     pub(crate) charged_tokens: u32,
 }
@@ -36,20 +33,19 @@ impl AnswerPlan {
     }
 
     pub(crate) async fn start<B: Backend>(self, backend: &B) -> Result<GenerationStream, Failure> {
-        let Self { mut work, for_clouds, seed, prompt_tokens, .. } = self;
+        let Self { mut work, for_clouds, seed, .. } = self;
         let choice = work.choice;
         let own_text = |shared: &TextRequest| TextRequest { choice, seed, ..shared.clone() };
         if let Task::Forward(text) = &mut work.task {
             *text = Arc::new(own_text(text));
         }
 
-        let stream = if self.is_cache_fill {
+        if self.is_cache_fill {
             backend.fill_cache(work).await
         } else {
             let text = for_clouds.map(|shared| own_text(&shared));
             backend.generate(work, text.as_ref().map_err(|why| *why)).await
-        };
-        stream.map_err(|failure| in_tokens(failure, prompt_tokens))
+        }
     }
 }
 

@@ -25,7 +25,6 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::backend::GenerationStream;
-use crate::backend::context_limit::in_tokens;
 use crate::pipeline::answer_plan::Starting;
 use crate::pipeline::answers::choice::{Choice, Cut, PendingGeneration};
 use crate::pipeline::answers::deadline::Deadline;
@@ -245,10 +244,7 @@ impl Answers {
             Some(GenerationEvent::Finished { reason, accounting }) => {
                 self.on_finished(index, reason, accounting)
             }
-            Some(GenerationEvent::Failed(failure)) => {
-                let tokens = self.running.prompt(index).tokens + choice.tokens;
-                self.fail(in_tokens(failure, tokens));
-            }
+            Some(GenerationEvent::Failed(failure)) => self.fail(failure),
             None => self.fail(Failure::NodeLost),
         }
     }

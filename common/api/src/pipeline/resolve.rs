@@ -99,9 +99,7 @@ pub(crate) async fn resolve<B: Backend>(
     }
     require_task(model, ModelTask::Chat)?;
     let text = backend.text(model).await?;
-    if !std::mem::replace(&mut request.has_model_defaults, true) {
-        model_defaults::apply(text.defaults(), &mut request);
-    }
+    model_defaults::apply(text.defaults(), &mut request);
     let usable_context = usable_context(backend, model, origin);
     let (spec, is_vision_unknown) = vision_for(backend, model, request.messages()).await?;
     let (mut request, files) = match spec {
@@ -152,11 +150,7 @@ async fn vision_for<B: Backend>(
         Ok(spec) => return Ok((spec, false)),
         Err(failure) => failure,
     };
-    let update = failure.update_for_images().map(images::needs_update);
-    match images::check_for_text_model(messages) {
-        Ok(()) => Ok((None, update.is_none())),
-        Err(_) => Err(update.unwrap_or(failure)),
-    }
+    images::check_for_text_model(messages).map(|()| (None, true)).or(Err(failure))
 }
 
 fn for_adopted(

@@ -89,7 +89,6 @@ impl Start<'_> {
                     for_clouds: for_clouds.clone(),
                     seed: self.request.seeded.then_some(seed),
                     is_cache_fill: fill::is_cache_fill(self.request),
-                    prompt_tokens: prompt.tokens,
                     charged_tokens: if is_charged { prompt.tokens } else { 0 },
                 });
             }

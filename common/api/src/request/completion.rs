@@ -74,8 +74,6 @@ pub(crate) struct CompletionRequest {
     /// The features that another protocol's names have set. Such fields were once ignored, so none gets a request
     /// refused.
     pub(crate) optional: Vec<Feature>,
-    /// Whether its model's system prompt and other defaults have been applied. A request may be resolved twice.
-    pub(crate) has_model_defaults: bool,
     /// Token ids of earlier turns, which go before the prompt: Ollama's `context`.
     pub(crate) context: Vec<u32>,
     /// Whether the answer has the context for a next turn.
@@ -137,7 +135,6 @@ impl CompletionRequest {
             prompts,
             final_message: FinalMessage::Unknown,
             optional: Vec::new(),
-            has_model_defaults: false,
             context: Vec::new(),
             returns_context: false,
             stored_bytes: 0,

@@ -96,11 +96,6 @@ pub(crate) fn check_for_text_model(messages: &[Message]) -> Result<(), Failure> 
     ))
 }
 
-/// The refusal of a file that a user has just sent, where `update` names the machines that are too old for it.
-pub(crate) fn needs_update(update: &str) -> Failure {
-    unsupported(&format!("this model reads text only for now, and the last message has an image; {update}"))
-}
-
 fn unsupported(text: &str) -> Failure {
     Failure::invalid("messages", InvalidCode::Unsupported, text)
 }

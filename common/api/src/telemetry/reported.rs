@@ -18,7 +18,7 @@ pub struct Reported {
     pub name: String,
     pub age: Duration,
     pub report: Arc<NodeReport>,
-    /// Memory of its engine; `None` for older nodes and engines without a KV cache.
+    /// Memory of its engine; `None` for engines without a KV cache.
     pub capacity: Option<EngineCapacity>,
     /// How much batch work the node sheds.
     pub shed_level: ShedLevel,

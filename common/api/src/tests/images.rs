@@ -164,34 +164,27 @@ async fn every_protocol_counts_its_notes_beside_the_images_that_are_seen() {
 }
 
 #[tokio::test]
-async fn text_models_and_old_machines_refuse_a_new_image_and_get_notes_for_others() {
-    for (cluster, model, remedy) in [
-        (Cluster::Current, "blind", "reads text only"),
-        (Cluster::TooOld, "m", "on mini is too old for images"),
-        (Cluster::NeverUpdated, "m", "run `pomona update` there"),
-    ] {
-        let seer = Seer::new(cluster);
-        for turn in [Turn::Last, Turn::Earlier, Turn::ToolResult] {
-            let mut body = conversation(Protocol::Chat, turn, &url("a.png"));
-            body["model"] = model.into();
-            let (status, text) = seer.send(CHAT, &body).await;
-            if turn == Turn::Last {
-                assert!(status == 400 && text.contains(remedy), "{text}");
-                continue;
-            }
-            assert!(status == 200 && text.contains(r#""unseen_images":1"#), "{text}");
-            let request = seer.take().remove(0);
-            assert_images(&request, &[]);
-            assert!(prompt_text(&request).contains(NOTE));
+async fn text_models_refuse_a_new_image_and_get_notes_for_others() {
+    let (seer, model, remedy) = (Seer::new(Cluster::Current), "blind", "reads text only");
+    for turn in [Turn::Last, Turn::Earlier, Turn::ToolResult] {
+        let mut body = conversation(Protocol::Chat, turn, &url("a.png"));
+        body["model"] = model.into();
+        let (status, text) = seer.send(CHAT, &body).await;
+        if turn == Turn::Last {
+            assert!(status == 400 && text.contains(remedy), "{text}");
+            continue;
         }
+        assert!(status == 200 && text.contains(r#""unseen_images":1"#), "{text}");
+        let request = seer.take().remove(0);
+        assert_images(&request, &[]);
+        assert!(prompt_text(&request).contains(NOTE));
     }
 }
 
 /// Claude Code repeats a refused image in every later turn, unless the error begins with these words.
 #[tokio::test]
 async fn every_refused_image_has_anthropics_wording_in_its_protocol_only() {
-    let good = [(Cluster::Current, "blind"), (Cluster::TooOld, "m"), (Cluster::NeverUpdated, "m")];
-    let good = good.map(|(cluster, model)| (cluster, model, url("a.png")));
+    let good = [(Cluster::Current, "blind", url("a.png"))];
     let bad = unreadable().into_iter().map(|(url, _)| (Cluster::Current, "m", url));
     for (cluster, model, url) in good.into_iter().chain(bad) {
         let seer = Seer::new(cluster);

@@ -57,7 +57,7 @@ impl Targets for Cluster {
             Node::FailsAt(position) => (position, step_failed()),
             Node::SpoiledAt(position) => (position, GenerationEvent::Failed(Failure::spoiled_answer())),
             Node::Hopeless => {
-                let failure = Failure::DeviceFailed { detail: "Metal".into(), too_long: Some((900, 800)) };
+                let failure = Failure::DeviceFailed { detail: "Metal".into(), too_long: None };
                 (0, GenerationEvent::Failed(failure))
             }
             Node::StallsFor(stall) if self.began.elapsed() < stall => return Err(Failure::NodeLost),
@@ -149,15 +149,11 @@ async fn a_spoiled_answer_is_neither_continued_nor_taken_for_complete() {
 
 #[tokio::test(start_paused = true)]
 async fn a_hopeless_prompt_ends_engines_on_two_nodes_at_most_and_gets_the_error_at_which_agents_compact() {
-    let (tokens, too_long, asked) = answer(&[Node::Hopeless]).await;
+    let (tokens, failed, asked) = answer(&[Node::Hopeless]).await;
     assert_eq!((tokens, asked), (vec![], vec![0]));
-    assert!(matches!(
-        too_long,
-        GenerationEvent::Failed(Failure::GpuLimited(refusal))
-            if refusal.should_shorten && (refusal.tokens, refusal.limit) == (900, 800)
-    ));
+    assert_eq!(failed, GenerationEvent::Failed(Failure::StepFailed { detail: "Metal".into() }));
 
-    assert_eq!(answer(&[Node::Hopeless; 4]).await, (vec![], too_long, vec![0, 1]));
+    assert_eq!(answer(&[Node::Hopeless; 4]).await, (vec![], failed, vec![0, 1]));
     assert_eq!(answer(&[Node::Hopeless, Node::Healthy]).await.1, finished());
 }
 

@@ -4,7 +4,6 @@ use std::fs::File;
 
 use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::protocol_versions::BLOBS_SINCE;
 use pomona_common::{BlobRef, limits};
 
 use super::error::{BlobError, TransferError};
@@ -15,19 +14,12 @@ use crate::session::{FrameReceiver, FrameSender, Session};
 
 /// First byte of a request between coordinators, whose other streams are calls of Raft.
 pub const PEER_CODE: u8 = 65;
-/// Stored version of the first coordinators that hold blobs: their sessions agree on no other version.
-const PEERS_SINCE: u16 = 17;
 
 pub struct BlobClient(Session);
 
 impl BlobClient {
-    /// `None` if the peer is too old to hold blobs.
-    pub fn new(session: Session) -> Option<Self> {
-        let since = match session.purpose() {
-            Purpose::Raft => PEERS_SINCE,
-            _ => BLOBS_SINCE,
-        };
-        (session.version() >= since).then_some(Self(session))
+    pub fn new(session: Session) -> Self {
+        Self(session)
     }
 
     /// Sends a blob, and returns once it is on the holder's disk.

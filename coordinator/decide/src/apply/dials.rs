@@ -102,7 +102,6 @@ mod tests {
         assert_eq!(apply(&mut state, &join), Reply::Done);
         assert_eq!(state.due_dials(1, |_| true), []);
         assert_eq!(state.due_dials(EXPIRY_S * 2, |_| false), [address()]);
-        assert_eq!(state.since(), 18);
 
         apply(&mut state, &Command::RevokeNode { node: NODE, now_s: 2 });
         assert!(state.dials.is_empty());

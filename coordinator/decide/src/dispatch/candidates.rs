@@ -132,7 +132,7 @@ impl Cluster<'_> {
 
     /// A node's position in the fallback list; `None` if it must not be asked.
     pub(crate) fn rank(&self, request: &Request, node: &NodeSnapshot) -> Option<usize> {
-        if node.is_outdated || node.is_blind {
+        if node.is_outdated {
             return None;
         }
         self.state.rank_for(RequestScope::of(request), node.id, node.audience)

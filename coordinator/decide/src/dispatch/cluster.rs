@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::protocol::illness::Illness;
-use pomona_common::{Audience, ModelName, NodeId, Request};
+use pomona_common::{Audience, NodeId, Request};
 use pomona_routing::ReportAge;
 
 use super::in_flight::InFlightRequests;
@@ -41,19 +41,8 @@ pub struct NodeSnapshot {
     pub context: Option<u32>,
     /// Speed of the request's model, if reported.
     pub speed: Option<ModelSpeed>,
-    /// Protocol version of the node or of its engine, whichever is lower.
-    pub protocol: u16,
     /// Whether it lacks the version that the request [needs](ClusterState::needs_stored_version).
     pub is_outdated: bool,
-    /// Whether the request has images, and the node or its engine is too old for them.
-    pub is_blind: bool,
-}
-
-impl NodeSnapshot {
-    pub(crate) fn has_loaded(&self, model: &ModelName) -> bool {
-        let engine = self.report.as_ref().and_then(|report| report.engine.as_ref());
-        engine.is_some_and(|engine| engine.models.contains_key(model))
-    }
 }
 
 impl ClusterState {

@@ -1,7 +1,6 @@
 //! Chooses the node from which a target may fetch a request's KV.
 
 use pomona_common::protocol::kv_permit::KvRequest;
-use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{MachineRole, NodeId, Pools, Request, Seek};
 use pomona_routing::{Rendezvous, ReportAge};
@@ -15,14 +14,12 @@ use crate::state::ClusterState;
 #[derive(Debug, Clone, Copy)]
 pub struct KvSource {
     pub node: NodeId,
-    /// Protocol version of its session.
-    pub protocol: u16,
     pub report_age: ReportAge,
 }
 
 impl Cluster<'_> {
     /// The rack nodes that may hold a request's KV, in its conversation's order. The first one that is not the holder
-    /// gets the standby copy, so the first one always has the conversation. Nodes too old or small for copies come last.
+    /// gets the standby copy, so the first one always has the conversation. Nodes too small for copies come last.
     pub fn rendezvous_order(&self, request: &Request) -> Vec<NodeId> {
         let state = self.state;
         let may_hold = |node: &&NodeSnapshot| {
@@ -35,7 +32,7 @@ impl Cluster<'_> {
         let mut nodes: Vec<&NodeSnapshot> = self.nodes.iter().filter(may_hold).collect();
         nodes.sort_by_key(|node| {
             let is_small = ContextFit::of(request, node.context).refusal().is_some();
-            (node.protocol < STAGES_SINCE, is_small, rendezvous.key(node.id))
+            (is_small, rendezvous.key(node.id))
         });
         nodes.into_iter().map(|node| node.id).collect()
     }
@@ -48,7 +45,6 @@ impl Search<'_> {
         self,
         state: &ClusterState,
         target: NodeId,
-        target_protocol: u16,
         sources: impl IntoIterator<Item = KvSource>,
     ) -> Request {
         let mut request = Request { seek: Seek::Any, ..self.request.clone() };
@@ -63,12 +59,8 @@ impl Search<'_> {
             let Some(kv_request) = KvRequest::of(&request) else {
                 break;
             };
-            let transfer = KvTransfer {
-                request: &kv_request,
-                target,
-                claimant: self.ingress,
-                protocols: [Some(source.protocol), Some(target_protocol)],
-            };
+            let transfer =
+                KvTransfer { request: &kv_request, target, claimant: self.ingress, are_connected: [true; 2] };
             if state.refuses_kv(&transfer).is_none() {
                 return request;
             }

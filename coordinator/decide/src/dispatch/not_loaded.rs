@@ -33,25 +33,6 @@ impl Cluster<'_> {
         };
         Some(Failure::not_loaded(model, detail))
     }
-
-    /// The refusal of a request whose permitted nodes are all blind. The endpoint then answers without the images.
-    pub fn refusal_of_images(&self, request: &Request) -> Option<Failure> {
-        let state = self.state;
-        let mut names = Vec::new();
-        for node in &self.nodes {
-            let has_model = node.has_loaded(&request.model) || state.is_planned_on(&request.model, node.id);
-            if !has_model {
-                continue;
-            }
-
-            match state.rank_for(RequestScope::of(request), node.id, node.audience) {
-                None => {}
-                Some(_) if node.is_blind => names.push(state.node_name(node.id)),
-                Some(_) => return None,
-            }
-        }
-        (!names.is_empty()).then(|| Failure::too_old_for_images(&request.model, &names))
-    }
 }
 
 /// The refusal of any request for a model that no node has loaded. `unplaced` holds the planner's reasons.

@@ -2,7 +2,6 @@
 
 use pomona_common::machine::conditions::Supply;
 use pomona_common::protocol::illness::Symptom;
-use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{MachineRole, NodeId, Request};
 use pomona_routing::standby::{NoCopy, Turn, has_private_key, refuses_copy};
@@ -42,7 +41,7 @@ impl Cluster<'_> {
             return Err(refusal);
         }
         let find = |id: NodeId| self.nodes.iter().find(|node| node.id == id);
-        let holder = find(turn.holder).filter(|node| node.protocol >= STAGES_SINCE);
+        let holder = find(turn.holder);
         if is_on_battery(holder.ok_or(NoCopy::HolderAbsent)?) {
             return Err(NoCopy::OnBattery);
         }
@@ -60,7 +59,6 @@ impl Cluster<'_> {
         // Only an engine with a KV cache reports a context, and only for a loaded model.
         let has_room = node.context.is_some() && ContextFit::of(turn, node.context).refusal().is_none();
         has_room
-            && node.protocol >= STAGES_SINCE
             && !node.is_outdated
             && node.illness.is_none_or(|illness| illness.symptom != Symptom::Failing)
             && !is_on_battery(node)

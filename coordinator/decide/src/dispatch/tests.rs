@@ -16,7 +16,6 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use pomona_common::machine::report::{EngineReport, LoadedModel, NodeReport};
-use pomona_common::protocol_versions::{KV_TRANSFERS_SINCE, PROTOCOL};
 use pomona_common::{
     Audience, Class, Failure, Fallbacks, MachineRole, ModelDigests, ModelName, ModelRecord, NodeId, Pools,
     Request, Seek, ShedLevel, Task,
@@ -102,9 +101,7 @@ impl Scene {
                 has_had_people: false,
                 context: None,
                 speed: None,
-                protocol: PROTOCOL,
                 is_outdated: false,
-                is_blind: false,
             });
         }
         Self {
@@ -121,15 +118,6 @@ impl Scene {
         let mut scene = Self::new();
         for id in [LAPTOP, SPARE, RENTED] {
             scene.node(id).report = None;
-        }
-        scene
-    }
-
-    fn seeing_only_on_laptop() -> Self {
-        let mut scene = Self::new();
-        for (id, name) in [(RACK, "rack"), (SPARE, "spare"), (RENTED, "rented")] {
-            scene.node(id).is_blind = true;
-            scene.state.nodes.get_mut(&id).unwrap().name = name.to_owned();
         }
         scene
     }
@@ -208,12 +196,8 @@ impl Scene {
     /// The request for `RACK`, with all other nodes as sources, the last one first.
     fn sent(&self) -> Request {
         let others = self.nodes.iter().rev().filter(|node| node.id != RACK);
-        let sources = others.map(|node| KvSource {
-            node: node.id,
-            protocol: KV_TRANSFERS_SINCE,
-            report_age: node.report_age,
-        });
-        self.search().request_for(&self.state, RACK, KV_TRANSFERS_SINCE, sources)
+        let sources = others.map(|node| KvSource { node: node.id, report_age: node.report_age });
+        self.search().request_for(&self.state, RACK, sources)
     }
 
     fn restriction(&self) -> String {

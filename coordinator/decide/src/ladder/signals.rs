@@ -68,7 +68,7 @@ pub struct NodeSignals {
 }
 
 impl NodeSignals {
-    /// Part of every text in [`Self::late`]. Stored reasons are recognised by these words, also those of older leaders.
+    /// Part of every text in [`Self::late`]. Stored reasons are recognised by these words.
     pub(crate) const LATE_MARK: &str = "of interactive requests";
 
     /// What the last report says.

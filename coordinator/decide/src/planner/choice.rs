@@ -155,12 +155,9 @@ impl<'a> Planning<'a> {
             return claim < want.claim && !is_spared;
         };
 
-        // A node up to version 0.5.0 cuts running answers off, and does not say whose they are.
-        let is_unsafe = (site.node.lacks_turns && site.node.busy.contains(name))
-            || (is_line && is_in_use && site.node.uses.is_none());
         // Requests of one class take turns, which the node times.
         let has_turn = claim < want.claim || (is_in_use && claim == want.claim);
-        has_turn && !is_unsafe && !(is_line && site.awaits_first_line(held))
+        has_turn && !(is_line && site.awaits_first_line(held))
     }
 
     /// Whether a node evicts only leftovers for a want, because the want may not be its owner's.

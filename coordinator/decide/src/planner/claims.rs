@@ -121,8 +121,6 @@ impl<'a> Planning<'a> {
         match site.reported_use(model) {
             Some(used) if used.has_only_jobs => used.class.filter(|class| *class != Class::Batch),
             Some(used) => used.class.or(is_busy.then_some(Class::Batch)),
-            // Nodes up to version 0.5.0 report no use, so any request may evict their models.
-            None if site.node.uses.is_none() => (is_busy || is_requested).then_some(Class::Batch),
             // A newly planned model has no reported use yet, and must not be evicted at once.
             None => (is_requested && site.serves(model)).then_some(Class::Interactive),
         }
@@ -130,12 +128,7 @@ impl<'a> Planning<'a> {
 
     /// Whether a model is loaded on a node, and has had no request there for so many seconds.
     pub(super) fn is_idle_for(&self, site: &Site<'a>, model: &ModelName, seconds: u64) -> bool {
-        let is_idle = match site.reported_use(model) {
-            Some(used) => used.idle_s >= seconds,
-            None if site.node.uses.is_some() || self.has_job(model) => false,
-            // For nodes up to version 0.5.0 there is only the cluster's record, which lags and omits jobs.
-            None => self.now_s.saturating_sub(self.state.placement.used_s(model)) >= seconds + USE_STEP_S,
-        };
+        let is_idle = site.reported_use(model).is_some_and(|used| used.idle_s >= seconds);
         is_idle && site.node.loaded.contains(model) && !site.node.busy.contains(model)
     }
 

@@ -3,6 +3,7 @@
 use pomona_common::ModelRecord;
 
 use crate::planner::choice::Grant;
+use crate::planner::jobs::replica_reason::FOR_JOB;
 use crate::planner::order::{Reason, Want};
 use crate::planner::site::Site;
 use crate::planner::{MAX_MOVES_PER_PLAN, Planning};
@@ -47,7 +48,7 @@ impl<'a> Planning<'a> {
 
 fn why_comes(site: &Site<'_>, want: &Want<'_>, grant: &Grant<'_>) -> String {
     let why = match want.reason {
-        Reason::OnlyForJob | Reason::JobShare => return site.reason_for_job(want.model, &grant.victims),
+        Reason::OnlyForJob | Reason::JobShare => return FOR_JOB.to_owned(),
         Reason::Count | Reason::CountForOwner if grant.candidates > 1 => {
             return format!("ranked highest of {} nodes that can take it", grant.candidates);
         }

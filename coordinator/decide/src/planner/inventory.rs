@@ -9,7 +9,6 @@ use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::selftest_problem::SelftestEffect;
-use pomona_common::protocol_versions::{ENCODINGS_SINCE, NGRAM_TABLES_SINCE, TURNS_SINCE, YES_NO_SINCE};
 use pomona_common::{Audience, MachineRole, ModelName, ModelRecord, NodeId};
 use pomona_routing::ReportAge;
 
@@ -21,7 +20,7 @@ pub type Inventory = BTreeMap<NodeId, NodeInventory>;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeInventory {
     pub stored: Vec<ModelRecord>,
-    /// The versions of each stored model; empty if the node's release is too old to update models.
+    /// The versions of each stored model.
     pub versions: BTreeMap<ModelName, ModelVersions>,
     /// Physical memory in bytes.
     pub memory_total: Option<u64>,
@@ -43,14 +42,6 @@ pub struct NodeInventory {
     pub has_adopted_engine: bool,
     /// Whether the node runs no engine of its own, which it reports as a KV budget of zero.
     pub lacks_engine: bool,
-    /// Whether the node is too old for encoder models.
-    pub lacks_encoders: bool,
-    /// Whether the node's release is too old for rerankers that score by the probability of a `yes` or `no` token.
-    pub lacks_yes_no: bool,
-    /// Whether the node is too old for models with an n-gram table.
-    pub lacks_ngram_tables: bool,
-    /// Whether the node's release is too old to let an evicted model finish its running requests before unloading.
-    pub lacks_turns: bool,
     /// Whether other nodes can fetch weights from this one.
     pub serves: bool,
     /// Whether the node is beyond the coordinator's LAN.
@@ -86,8 +77,8 @@ pub struct NodeInventory {
     pub batch_slots: u32,
     /// Usable contexts of the loaded models, in tokens.
     pub contexts: BTreeMap<ModelName, u32>,
-    /// Recent use of each model on the node; `None` if the node is too old to report it. See [`NodeFacts::uses`].
-    pub uses: Option<BTreeMap<ModelName, ModelUse>>,
+    /// Recent use of each model on the node. See [`NodeFacts::uses`].
+    pub uses: BTreeMap<ModelName, ModelUse>,
     /// Whether the engine has cached prefixes in memory.
     pub has_cached_kv: bool,
     /// Assigned models that the node failed to copy or load.
@@ -109,12 +100,11 @@ pub struct NodeInventory {
 /// The data that a coordinator has received over its connection to a node.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeSessionView<'a> {
-    pub protocol: u16,
     pub is_far: bool,
     pub report: &'a NodeReport,
     pub report_age: ReportAge,
     pub facts: &'a NodeFacts,
-    /// The node's memory capacity; `None` for nodes before protocol 18.
+    /// The node's memory capacity, once it has reported it.
     pub capacity: Option<&'a NodeCapacity>,
     pub stored: &'a [ModelRecord],
     pub versions: &'a BTreeMap<ModelName, ModelVersions>,
@@ -128,13 +118,6 @@ pub struct NodeSessionView<'a> {
 }
 
 impl NodeInventory {
-    /// Whether the node's release is too old to load the model's files.
-    pub fn is_too_old_for(&self, model: &ModelRecord) -> bool {
-        (self.lacks_encoders && !model.task().is_chat())
-            || (self.lacks_yes_no && model.digests.is_yes_no())
-            || (self.lacks_ngram_tables && model.digests.table_bytes().is_some())
-    }
-
     pub fn spares_battery(&self, role: MachineRole) -> bool {
         role == MachineRole::Laptop && self.supply == Some(Supply::Battery)
     }
@@ -151,7 +134,7 @@ impl NodeInventory {
 
     /// Builds the planner's input for one node. Coordinators and the simulator share this code.
     pub fn of(session: NodeSessionView<'_>) -> Self {
-        let NodeSessionView { protocol, report, facts, .. } = session;
+        let NodeSessionView { report, facts, .. } = session;
         let machine = &report.machine;
         let conditions = &machine.conditions;
         let activity = &conditions.activity;
@@ -189,10 +172,6 @@ impl NodeInventory {
             gpu_limit: None,
             has_dedicated_gpu: backend == Some("cuda"),
             lacks_engine: report.kv_budget_bytes == 0,
-            lacks_encoders: protocol < ENCODINGS_SINCE,
-            lacks_yes_no: protocol < YES_NO_SINCE,
-            lacks_ngram_tables: protocol < NGRAM_TABLES_SINCE,
-            lacks_turns: protocol < TURNS_SINCE,
             has_adopted_engine: backend == Some(ADOPTED_BACKEND),
             dequantizes: report.dequantizes,
             loaded: models_with(|_| true),
@@ -201,7 +180,7 @@ impl NodeInventory {
             queued: models_with(|model| model.waiting > 0),
             batch_slots: report.engine.as_ref().map_or(0, batch_slots),
             contexts: BTreeMap::new(),
-            uses: facts.uses.clone(),
+            uses: facts.uses.clone().unwrap_or_default(),
             has_cached_kv: false,
             failed: report.failed.iter().cloned().collect(),
             failed_loads: facts.failed_loads.clone(),
@@ -223,8 +202,7 @@ impl NodeInventory {
         Some(if self.has_dedicated_gpu { GpuLimit::Dedicated(bytes) } else { GpuLimit::Unified(bytes) })
     }
 
-    /// Adds the capacity that nodes report since protocol 18. Cached prefixes count as available memory, because a load
-    /// evicts them.
+    /// Adds the reported capacity. Cached prefixes count as available memory, because a load evicts them.
     pub fn apply_capacity(&mut self, capacity: &NodeCapacity) {
         self.has_cached_kv = capacity.evictable() > 0;
         self.contexts = capacity.engine.as_ref().map(|engine| engine.contexts.clone()).unwrap_or_default();

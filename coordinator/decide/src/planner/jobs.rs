@@ -1,7 +1,7 @@
 //! The facts that batch jobs add to claims. A *line* is one request of a job, and puts no model in demand.
 
 mod backlog;
-mod replica_reason;
+pub(super) mod replica_reason;
 mod speed_limit;
 
 use pomona_common::{MachineRole, ModelName};

@@ -32,8 +32,6 @@ pub enum Rejected {
     /// The node uses an external server, such as Ollama, as its engine, and that server occupies the GPU.
     AdoptedEngine,
     NoEngine,
-    /// The node's version cannot run this kind of model, such as an encoder.
-    NoEncoders,
     /// The node does not store the weights, and no other node can supply them.
     NotStored,
     /// The weights are only on machines whose owners do not allow copies.
@@ -97,7 +95,6 @@ pub enum Rejected {
 }
 
 impl fmt::Display for Rejected {
-    #[expect(clippy::too_many_lines, reason = "a table with one text for each variant")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Rejected::Away => f.write_str("not connected"),
@@ -122,9 +119,6 @@ impl fmt::Display for Rejected {
                 f.write_str("the model is private and this machine is rented: `pomona cloud private`")
             }
             Rejected::NoEngine => f.write_str("it runs no engine"),
-            Rejected::NoEncoders => {
-                f.write_str("its version cannot run models of this kind: update it")
-            }
             Rejected::AdoptedEngine => f.write_str("an adopted server has its GPU: run `pomona engine show` there"),
             Rejected::NotStored => f.write_str(
                 "not in its store, and no other node can supply it: run `pomona model pull OWNER/MODEL` there",
@@ -193,11 +187,7 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::CopyNotDue
         | Rejected::Away => 0,
         Rejected::Unapproved | Rejected::Declines => 2,
-        Rejected::OtherPool(_)
-        | Rejected::Private
-        | Rejected::AdoptedEngine
-        | Rejected::NoEngine
-        | Rejected::NoEncoders => 3,
+        Rejected::OtherPool(_) | Rejected::Private | Rejected::AdoptedEngine | Rejected::NoEngine => 3,
         Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
         Rejected::CopyWaits(_)
         | Rejected::NoFolder

@@ -106,7 +106,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Whether the node stores an old version of a model, and supports updates.
+    /// Whether the node stores an old version of a model, and has reported its versions.
     pub(crate) fn is_outdated(&self, model: &ModelRecord) -> bool {
         let is_replaced = |own: &ModelRecord| self.state.is_replaced(&model.name, &own.digests);
         self.node.versions.contains_key(&model.name) && self.stored(model).is_some_and(is_replaced)
@@ -225,7 +225,7 @@ impl<'a> Site<'a> {
     }
 
     pub(crate) fn reported_use(&self, model: &ModelName) -> Option<ModelUse> {
-        self.node.uses.as_ref()?.get(model).copied()
+        self.node.uses.get(model).copied()
     }
 
     /// Whether the node is fetching the weights of an assigned model.

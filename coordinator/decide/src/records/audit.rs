@@ -53,15 +53,7 @@ impl FromStr for AuditHash {
     type Err = NoHash;
 
     fn from_str(text: &str) -> Result<Self, NoHash> {
-        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(NoHash);
-        }
-        let mut hash = [0; 32];
-        for (byte, digits) in hash.iter_mut().zip(text.as_bytes().chunks(2)) {
-            let digits = std::str::from_utf8(digits).map_err(|_| NoHash)?;
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| NoHash)?;
-        }
-        Ok(Self(hash))
+        hex::decode(text).and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(NoHash)
     }
 }
 

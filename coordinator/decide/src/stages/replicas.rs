@@ -1,7 +1,6 @@
 //! The requests that may be shared, the replicas that may take part, and what they are sent.
 
 use pomona_common::machine::report::EngineReport;
-use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::request::stage::{SharedPrefill, Stage};
 use pomona_common::{Class, Hints, Line, MachineRole, NodeId, Request, Task};
@@ -121,8 +120,7 @@ impl Cluster<'_> {
         let is_allowed = state.nodes.get(&id)?.role == MachineRole::Rack
             && self.rank(request, node).is_some()
             && !search.avoid.contains(&id);
-        let is_able = node.protocol >= STAGES_SINCE
-            && engine.models.contains_key(&request.model)
+        let is_able = engine.models.contains_key(&request.model)
             && ContextFit::of(request, node.context).refusal().is_none();
         let is_free = node.in_flight.but_batch() == 0
             && !node.report_age.is_late()

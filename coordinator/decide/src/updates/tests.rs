@@ -156,14 +156,14 @@ fn a_laptop_never_becomes_the_only_machine_with_the_racks_model() {
 }
 
 #[test]
-fn a_full_disk_or_an_old_program_stops_the_update() {
+fn a_full_disk_or_unknown_versions_stops_the_update() {
     let (mut world, new) = (World::new(), version(2, &[1]));
     world.stage(OPERATOR, new.clone(), Some(TestLoad::Passed));
     world.node(MINI).disk_free = Some(17 << 30);
     world.node(LAPTOP).versions.clear();
     let holders = world.updates().holders(&new);
     assert!(matches!(&holders[&MINI], HolderStage::Failed(why) if why.contains("disk")));
-    assert!(matches!(&holders[&LAPTOP], HolderStage::Blocked(why) if why.contains("too old")));
+    assert!(matches!(&holders[&LAPTOP], HolderStage::Blocked(why) if why.contains("not reported")));
     assert!(!world.updates().is_ready(&new));
     assert_eq!(world.copied_to(), []);
 }

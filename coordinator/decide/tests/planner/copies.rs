@@ -156,37 +156,7 @@ fn an_encoder_in_demand_leaves_the_rack_to_a_chat_model() {
 }
 
 #[test]
-fn an_encoder_is_not_copied_to_an_older_node() {
-    let mut world = World::new(&[]);
-    apply(&mut world.state, &encoder(0, 100));
-    world.join(0, (Laptop, 32, 500, &[0]));
-    world.join(1, (Rack, 32, 500, &[]));
-    world.join(2, (Rack, 32, 500, &[]));
-    world.node(1).lacks_encoders = true;
-    world.used(0, 0);
-    world.settle_with_copies();
-    assert_eq!(world.holders(0), [0, 2]);
-    assert!(world.verdict(0, 1).contains("cannot run models of this kind"));
-}
-
-#[test]
-fn a_yes_no_reranker_is_not_copied_to_a_node_that_knows_only_other_encoders() {
-    let mut world = World::new(&[]);
-    let mut model = record(0, 0);
-    model.digests.weights = ModelDigests::of_yes_no_weights(&"a".repeat(64));
-    (model.weight_bytes, model.kv_bytes_per_token) = (100 << 20, 0);
-    apply(&mut world.state, &Command::AddModel(model));
-    world.join(0, (Laptop, 32, 500, &[0]));
-    world.join(1, (Rack, 32, 500, &[]));
-    world.join(2, (Rack, 32, 500, &[]));
-    world.node(1).lacks_yes_no = true;
-    world.used(0, 0);
-    world.settle_with_copies();
-    assert_eq!(world.holders(0), [0, 2]);
-}
-
-#[test]
-fn an_ngram_table_needs_disk_and_a_new_version_but_no_memory() {
+fn an_ngram_table_needs_disk_but_no_memory() {
     let mut world = World::new(&[]);
     let mut model = record(0, 5);
     model.digests.weights = ModelDigests::of_weights_with_table(&"a".repeat(64), 100 * GIB);
@@ -195,11 +165,10 @@ fn an_ngram_table_needs_disk_and_a_new_version_but_no_memory() {
     world.join(1, (Rack, 32, 500, &[]));
     world.join(2, (Rack, 32, 100, &[]));
     world.join(3, (Rack, 32, 500, &[]));
-    world.node(1).lacks_ngram_tables = true;
 
     world.used(0, 0);
     world.settle_with_copies();
-    assert_eq!(world.holders(0), [0, 3]);
+    assert_eq!(world.holders(0), [0, 1, 3]);
     assert!(world.verdict(0, 2).contains("of disk"), "{}", world.verdict(0, 2));
 }
 

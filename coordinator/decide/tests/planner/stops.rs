@@ -90,18 +90,3 @@ fn stopped_replica_is_replaced_on_another_node() {
     world.stop(Some(node(1)));
     assert_eq!(world.holders(0), [0]);
 }
-
-#[test]
-fn a_stop_needs_stored_version_20_only_while_it_lasts() {
-    let mut world = two_replicas();
-    let before = world.state.since();
-    let stop = Command::StopModel { model: name(0), node: None, now_s: world.now_s };
-    let refusal = |version| pomona_decide::too_new(&stop, &world.state, [(2, Some(version))]);
-    assert!(refusal(19).is_some_and(|why| why.contains("coordinator 2 runs an older program")));
-    assert_eq!(refusal(20), None);
-
-    world.stop(Some(node(0)));
-    assert_eq!(world.state.since(), 20);
-    world.use_after(HOUR_S);
-    assert_eq!(world.state.since(), before);
-}

@@ -45,7 +45,7 @@ impl World {
             .loaded
             .iter()
             .map(|model| (model.clone(), ModelUse { class, idle_s, ..ModelUse::default() }));
-        inventory.uses = Some(uses.collect());
+        inventory.uses = uses.collect();
     }
 
     fn node_1(&mut self) -> &mut NodeInventory {
@@ -111,16 +111,6 @@ fn a_laptops_model_gives_way_only_to_its_own_requests() {
     assert_eq!(world.switch_to(1), [1]);
 }
 
-#[test]
-fn lines_of_jobs_keep_the_hold_on_a_node_that_reports_no_uses() {
-    let mut world = World::crowded(MachineRole::Laptop, &[8, 8]);
-    world.node_1().uses = None;
-    world.now_s += 119;
-    world.assert_refused(&job_line(), Some(1), "is in use");
-    world.now_s += 1;
-    assert!(matches!(world.switch(&job_line(), Some(1)), Some(Switch::Step(_))));
-}
-
 fn job_line() -> Request {
     let mut line =
         Request { class: Class::Batch, class_reason: ClassReason::Endpoint, ..Request::new(name(1)) };
@@ -132,7 +122,7 @@ fn job_line() -> Request {
 fn used_by(class: Option<Class>) -> World {
     let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
     let used = ModelUse { class, idle_s: 30, ..ModelUse::default() };
-    world.node_1().uses = Some([(name(0), used)].into());
+    world.node_1().uses = [(name(0), used)].into();
     world
 }
 
@@ -166,15 +156,6 @@ fn all_ways_to_name_a_class_get_the_same_turn() {
             }
         }
     }
-}
-
-#[test]
-fn an_older_node_gives_up_only_idle_models() {
-    let mut world = World::crowded(MachineRole::Rack, &[8, 8]);
-    (world.node_1().lacks_turns, world.node_1().busy) = (true, [name(0)].into());
-    world.assert_refused(&Request::new(name(1)), Some(1), "is in use");
-    world.node_1().busy.clear();
-    assert_eq!(world.switch_to(1), [1]);
 }
 
 #[test]

@@ -89,7 +89,7 @@ fn no_peer_brings_compacted_records_back() {
     let before = december(&ledger);
     assert!(peer.read_after(&ledger.cursors(PEER)).unwrap().is_empty());
 
-    // Version 0.9.0 goes by the stored cursors alone.
+    // A page may have been on its way during the compaction.
     for pages in [1, 0] {
         let sent = peer.read_after(&ledger.stored_cursors(PEER)).unwrap();
         assert_eq!(sent.len(), pages);
@@ -97,7 +97,6 @@ fn no_peer_brings_compacted_records_back() {
     }
     assert!(single_requests(&ledger).requests.is_empty());
     assert_eq!((december(&ledger), ledger.take_late_count()), (before, 0));
-    assert!(ledger.read_after(&Cursors::new()).unwrap().is_empty(), "0.9.0 cannot decode sums");
 }
 
 #[test]

@@ -114,24 +114,6 @@ fn a_machine_stays_one_sender_through_renaming_and_removal() {
 }
 
 #[test]
-fn an_older_ledger_gets_unchanged_records_and_no_senders() {
-    let root = tempfile::tempdir().unwrap();
-    let (ledger, peer) = (with_laptops(root.path().join("a")), open(root.path().join("b")));
-    let (origin, month) = (Origin::Coordinator(1), Month::of(DECEMBER_S));
-    deliver(&ledger, Origin::Node(ADA), &[line(1)]);
-    copy(&ledger, &peer);
-    deliver(&ledger, Origin::Node(ADA), &[line(2)]);
-    // After a downgrade, the peer sends the cursors that it has stored.
-    let pages = ledger.read_after(&peer.stored_cursors(origin)).unwrap();
-    let sent: Vec<_> = pages.iter().map(|(book, page)| (*book, page.lines.clone())).collect();
-    assert_eq!(sent, [(Book::Usage(month), vec![line(2)])]);
-    peer.add_pages(origin, pages).unwrap();
-    assert_eq!(senders(&peer), ["(unknown) 2", "ada 1"]);
-    copy(&ledger, &peer);
-    assert_eq!(senders(&peer), ["ada 3"]);
-}
-
-#[test]
 fn stored_senders_keep_their_meaning() {
     let root = tempfile::tempdir().unwrap();
     let folder = root.path().join("ledger/2026-12");

@@ -1,10 +1,9 @@
 //! Selects the nodes of a pull, and the one that downloads.
 
 use futures_util::future::join_all;
-use pomona_admin::models::{NodeProblem, TOO_OLD_TO_DOWNLOAD};
+use pomona_admin::models::NodeProblem;
 use pomona_clocks::wall_s;
 use pomona_common::protocol::store::{HubToken, StoreReply, StoreRequest};
-use pomona_common::protocol_versions::STORE_REQUESTS_SINCE;
 use pomona_common::{MachineRole, ModelName, NodeId};
 use pomona_decide::planner::Rejected;
 use pomona_decide::{Availability, ClusterState};
@@ -20,9 +19,8 @@ pub(super) struct Candidate {
     role: MachineRole,
     /// Why it cannot take the model.
     problem: Option<Rejected>,
-    /// Its store's state for the model; `None` if it is too old to download on request, or does not answer.
+    /// Its store's state for the model; `None` if it does not answer.
     download: Option<StoreReply>,
-    is_outdated: bool,
     spares_battery: bool,
     disk_free: u64,
 }
@@ -36,7 +34,6 @@ impl Candidate {
 
 pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &ModelName) -> Vec<Candidate> {
     let inventory = &inventory(&admin.backend.sessions);
-    let listed = state.catalogue.get(model);
     let all = state.nodes.iter().map(|(id, record)| async move {
         let problem = match (inventory.get(id), state.availability(*id, wall_s())) {
             _ if !record.approved => Some(Rejected::Unapproved),
@@ -49,9 +46,6 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             (Some(node), _) if node.lacks_engine => Some(Rejected::NoEngine),
             (Some(node), _) if node.computes_wrongly => Some(Rejected::ComputesWrongly),
             (Some(node), _) if node.has_adopted_engine => Some(Rejected::AdoptedEngine),
-            (Some(node), _) if listed.is_some_and(|model| node.is_too_old_for(model)) => {
-                Some(Rejected::NoEncoders)
-            }
             _ => None,
         };
         let connected = admin.backend.sessions.get(*id).filter(|node| problem.is_none() && node.is_alive());
@@ -65,7 +59,6 @@ pub(super) async fn candidates(admin: &Admin, state: &ClusterState, model: &Mode
             role: record.role,
             problem,
             download,
-            is_outdated: connected.as_ref().is_some_and(|node| node.session.version() < STORE_REQUESTS_SINCE),
             spares_battery: inventory.get(id).is_some_and(|node| node.spares_battery(record.role)),
             disk_free: connected.and_then(|node| node.snapshot().disk_free).unwrap_or(0),
         }
@@ -118,13 +111,7 @@ pub(super) fn downloader<'a>(targets: &[&'a Candidate], has_token: bool) -> Resu
     });
     best.copied().ok_or_else(|| {
         let names = targets.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
-        if targets.iter().all(|node| node.is_outdated) {
-            format!(
-                "Pomona on {names} {TOO_OLD_TO_DOWNLOAD}: update it, or pull the model without --node and --pool first, so that it is copied"
-            )
-        } else {
-            format!("no answer from {names}: see `pomona nodes`, and pull again")
-        }
+        format!("no answer from {names}: see `pomona nodes`, and pull again")
     })
 }
 
@@ -139,7 +126,6 @@ mod tests {
             role,
             problem: None,
             download: Some(StoreReply::Idle),
-            is_outdated: false,
             spares_battery: false,
             disk_free: number.into(),
         }
@@ -169,11 +155,11 @@ mod tests {
     }
 
     #[test]
-    fn repeated_pull_resumes_on_the_same_node_and_skips_old_versions() {
+    fn repeated_pull_resumes_on_the_same_node_and_skips_silent_ones() {
         let mut nodes = [1, 2, 3].map(|number| node(number, MachineRole::Rack));
         nodes[0].download = Some(StoreReply::Failed("broke off".into()));
-        (nodes[2].download, nodes[2].is_outdated) = (None, true);
+        nodes[2].download = None;
         assert_eq!(downloader(&nodes.each_ref(), false).unwrap().id, nodes[0].id);
-        assert!(downloader(&[&nodes[2]], false).unwrap_err().contains("n3 is too old"));
+        assert!(downloader(&[&nodes[2]], false).unwrap_err().contains("no answer from n3"));
     }
 }

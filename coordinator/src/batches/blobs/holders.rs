@@ -15,14 +15,9 @@ use super::placement::{Listings, Member};
 use crate::coordinators::peers::Peers;
 use crate::nodes::sessions::Sessions;
 
-/// Why a holder cannot be asked.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-pub(super) enum Absence {
-    #[error("it is not connected")]
-    NotConnected,
-    #[error("it runs an older version of Pomona, update it")]
-    TooOld,
-}
+#[error("it is not connected")]
+pub(super) struct NotConnected;
 
 #[derive(Clone)]
 pub(super) struct Holders {
@@ -44,12 +39,12 @@ impl Holders {
         self.peers.blobs()
     }
 
-    pub(super) fn client(&self, holder: Holder) -> Result<BlobClient, Absence> {
+    pub(super) fn client(&self, holder: Holder) -> Result<BlobClient, NotConnected> {
         let session = match holder {
             Holder::Coordinator(number) => self.peers.session(number),
             Holder::Node(node) => self.sessions.get(node).map(|node| node.session.clone()),
         };
-        BlobClient::new(session.ok_or(Absence::NotConnected)?).ok_or(Absence::TooOld)
+        session.map(BlobClient::new).ok_or(NotConnected)
     }
 
     pub(super) async fn put(

@@ -235,7 +235,7 @@ async fn coordinators_exchange_blobs_on_their_raft_session() {
     let (peers, replica) = (cluster.peers.clone(), cluster.blobs.replica.clone());
     let mut server = JoinSet::new();
     server.spawn(async move { raft_link::serve(&accepted, &replica, peers.served()).await });
-    let client = BlobClient::new(dialled).unwrap();
+    let client = BlobClient::new(dialled);
     let content = large_content();
     let committed = cluster.commit(&content).await.unwrap();
     let blob = committed.blob();

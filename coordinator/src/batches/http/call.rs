@@ -8,7 +8,7 @@ use axum::response::Response;
 use futures_util::stream;
 use parking_lot::Mutex;
 use pomona_common::{BatchDialect, BatchOwner, limits};
-use pomona_decide::{BatchCommand, ClusterState, Command, FileRecord, Reply};
+use pomona_decide::{BatchCommand, ClusterState, FileRecord, Reply};
 use serde_json::{Map, Value};
 use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -69,16 +69,6 @@ impl Call {
         match self.current().await {
             Ok(state) => lookup(&state),
             Err(error) => lookup(&self.known()).or(Err(error)),
-        }
-    }
-
-    /// The current state, if all coordinators can store batches.
-    pub(super) async fn current_for_creation(&self) -> Result<Arc<ClusterState>, Error> {
-        let state = self.current().await?;
-        let probe = Command::from(BatchCommand::Prune { now_s: 0 });
-        match self.service.backend.replica.too_new(&probe) {
-            Some(why) => Err(Error::new(StatusCode::NOT_IMPLEMENTED, "update_required", why)),
-            None => Ok(state),
         }
     }
 

@@ -50,7 +50,7 @@ pub(super) async fn from_file(call: &Call, body: Body) -> Result<Response, Error
     if let Some(why) = spec.problem() {
         return Err(Failure::invalid("metadata", InvalidCode::InvalidValue, why).into());
     }
-    let state = call.current_for_creation().await?;
+    let state = call.current().await?;
     let found = files::lookup(call, &state, &request.input_file_id);
     let (file_id, file) = found.map_err(|error| error.with_parameter("input_file_id"))?;
     if file.purpose != FilePurpose::Batch {
@@ -90,7 +90,7 @@ pub(super) async fn from_file(call: &Call, body: Body) -> Result<Response, Error
 /// malformed request, an unknown or forbidden model, or a batch without any valid request refuses the whole batch.
 pub(super) async fn from_body(call: &Call, body: Body) -> Result<Response, Error> {
     MESSAGES_LIMIT.check(upload::announced_bytes(&call.headers)?)?;
-    let state = call.current_for_creation().await?;
+    let state = call.current().await?;
     if let Some(why) = state.batches.refuses_job(call.owner, 0) {
         return Err(Error::refused(why));
     }

@@ -43,7 +43,7 @@ pub(super) async fn create(call: &Call, body: Body) -> Result<Response, Error> {
     let announced = upload::announced_bytes(&call.headers)?;
     let least_bytes = announced.saturating_sub(limits::BATCH_FORM_BYTES as u64);
     FILE_LIMIT.check(least_bytes)?;
-    let state = call.current_for_creation().await?;
+    let state = call.current().await?;
     if let Some(why) = state.batches.refuses_file(call.owner, least_bytes) {
         return Err(Error::refused(why));
     }

@@ -10,17 +10,6 @@ use super::context::{Context, RunError};
 use super::usage;
 use crate::batches::blobs::BlobError;
 
-/// Whether all coordinators can apply the command.
-pub(super) fn is_possible(context: &Context) -> bool {
-    let probe = BatchCommand::DropSegments(LostSegments {
-        job: BatchId::from_bits(0),
-        sealed: 0,
-        lost: Vec::new(),
-        totals: JobTotals::default(),
-    });
-    context.replica().too_new(&probe.into()).is_none()
-}
-
 pub(super) async fn is_input_lost(context: &Context, job: &JobRecord) -> bool {
     match &job.input {
         Some(input) => matches!(context.blobs.open(input).await, Err(BlobError::Lost)),

@@ -6,7 +6,6 @@ use pomona_common::{BatchDialect, BatchId, BlobRef, FileId};
 use pomona_decide::{BatchCommand, JobEnd, JobOutcome, JobRecord};
 
 use super::context::{Context, RunError};
-use super::recovery;
 use super::schedule::job_error;
 use crate::batches::blobs::{BlobError, BlobWriter, Committed};
 use crate::random;
@@ -23,27 +22,21 @@ pub(super) fn lost_outcome() -> JobOutcome {
 pub(super) async fn finish(
     context: &Context,
     (id, job): (BatchId, &JobRecord),
-    mut outcome: JobOutcome,
+    outcome: JobOutcome,
 ) -> Result<(), RunError> {
     let input = job.input.as_ref().ok_or(RunError::Outdated)?;
     let mut input = match context.blobs.open(input).await {
         Err(BlobError::Lost) => return end(context, (id, job), lost_outcome(), [None, None]).await,
         opened => opened?,
     };
-    let mut ending = match outcome {
+    let ending = match outcome {
         JobOutcome::Completed => Ending::Completed,
         JobOutcome::Cancelled | JobOutcome::Failed(_) => Ending::Cancelled,
         JobOutcome::Expired => Ending::Expired,
     };
     let mut segments = Vec::new();
     for segment in &job.segments {
-        match context.blobs.open(&segment.blob).await {
-            // Under this ending, lines without a result are reported as lost.
-            Err(BlobError::Lost) if !recovery::is_possible(context) => {
-                (outcome, ending) = (lost_outcome(), Ending::Completed)
-            }
-            opened => segments.push(opened?),
-        }
+        segments.push(context.blobs.open(&segment.blob).await?);
     }
     let (mut output, mut errors) = (context.blobs.create()?, context.blobs.create()?);
     let dialect = job.spec.dialect;

@@ -15,7 +15,7 @@ use crate::nodes::connected::Connected;
 use crate::nodes::sessions::Sessions;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a failed deletion, such as on a node of version 0.2.0.
+/// Pause after a failed deletion.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_REPLY_BYTES: usize = 16 << 10;
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pomona_common::protocol::admin::AdminCall;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{
     Aliases, KeyId, LengthRefusal, LengthRefusals, ModelDigests, ModelRecord, Request, SamplingDefaults,
@@ -94,7 +95,7 @@ fn each_kind_of_node_gets_only_the_work_of_its_role() {
             assert_eq!(verdict(node, needs_keys, &request), expected, "{node} {needs_keys} {request:?}");
         }
     }
-    let status = StreamRequest::AdminQuery("/admin/v1/status".into());
+    let status = StreamRequest::Admin(Box::new(AdminCall::get("/admin/v1/status".into())));
     assert_eq!(verdict(RENTED, true, &status), "served");
 }
 

@@ -72,14 +72,6 @@ fn check_task(request: &Request, encoder: Option<&EncoderConfig>) -> Result<Opti
 
 fn check_inputs(request: &Request, encoding: &Encoding, config: &EncoderConfig) -> Result<Encoded, Failure> {
     encoding.check(request.prompt.len())?;
-    // Older endpoints send a pair without the prompt, and so without its suffix.
-    let lacks_suffix = encoding.inputs.iter().any(|input| input.first_segment == input.tokens);
-    if config.spec.asks_yes_no && lacks_suffix && request.task != Task::Canary {
-        let model = &request.model;
-        return Err(unsupported(format!(
-            "{model} needs Pomona 0.4.0 on the machine whose endpoint is called: update that machine"
-        )));
-    }
     let tokens = encoding.longest();
     let context = config.spec.max_tokens;
     if tokens > context {

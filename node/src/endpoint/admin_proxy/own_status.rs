@@ -10,6 +10,7 @@ use pomona_common::protocol::join::{DUPLICATE, DUPLICATE_REMEDY};
 use pomona_common::{ClusterId, ModelRecord, NodeId};
 use tokio::sync::watch;
 
+use crate::cluster::coordinators::Coordinators;
 use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
 use crate::machine::reporter::Reporter;
@@ -32,11 +33,14 @@ pub(crate) struct OwnStatus {
 
 impl OwnStatus {
     /// This node with its models. The cluster's other models are listed as unavailable.
-    pub(super) fn read(&self, is_duplicate: bool) -> Status {
-        let (cause, advice) = if is_duplicate {
-            (DUPLICATE, DUPLICATE_REMEDY)
-        } else {
-            ("the cluster is unreachable", "it answers again when this machine reaches a coordinator")
+    pub(super) fn read(&self, coordinators: &Coordinators) -> Status {
+        let problem = coordinators.version_problem();
+        let (cause, advice) = match &problem {
+            _ if coordinators.is_duplicate() => (DUPLICATE, DUPLICATE_REMEDY),
+            Some((cause, remedy)) => (cause.as_str(), *remedy),
+            None => {
+                ("the cluster is unreachable", "it answers again when this machine reaches a coordinator")
+            }
         };
 
         let stored = self.store.models().borrow().clone();

@@ -40,18 +40,12 @@ impl Ingress {
     }
 
     pub(crate) async fn fetch_vision(&self, model: &ModelName) -> VisionAnswer {
-        let mut peers = Vec::new();
-        let mut too_old = None;
-        for (number, session) in self.nearest_coordinators().await {
-            match pomona_dispatch::fetch_vision(&session, model).await {
-                Some(Ok(vision)) => return Ok(vision),
-                // This refusal says more than a coordinator that reaches no node with the model.
-                Some(Err(failure)) if failure.update_for_images().is_some() => too_old = Some(failure),
-                Some(Err(_)) | None => {}
+        for (_, session) in self.nearest_coordinators().await {
+            if let Some(Ok(vision)) = pomona_dispatch::fetch_vision(&session, model).await {
+                return Ok(vision);
             }
-            peers.push((format!("coordinator {number}"), session.version()));
         }
-        Err(too_old.unwrap_or_else(|| pomona_dispatch::why_no_vision(model, &peers)))
+        Err(Failure::vision_unknown(model))
     }
 
     /// The connected coordinators by number, nearest first. Waits for one that may only have stalled.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use pomona_common::protocol_versions::SPEEDS_SINCE;
 use pomona_common::{Failure, NodeId, Request, Seek};
 use pomona_dispatch::{GrantedStream, fails_everywhere};
 use pomona_link::Session;
@@ -41,7 +40,6 @@ pub(super) async fn select(
     }
     ingress.load_if_alone(request).await?;
 
-    let own = ingress.share.remember(request);
     let (entry, here) = ingress.register(request);
     let was_tried_here = avoid.contains(&IngressTarget::Here);
     let mut selection =
@@ -56,7 +54,7 @@ pub(super) async fn select(
     match grant {
         Some((target, stream)) => {
             let other = ingress.share.count(request).filter(|_| target == IngressTarget::Here);
-            Ok((target, stream.holding((entry, own, other))))
+            Ok((target, stream.holding((entry, other))))
         }
         None => {
             entry.locate(Location::Pending);
@@ -142,10 +140,6 @@ impl Selection<'_> {
             self.refusals.note_search(seek);
             return false;
         }
-        // An older coordinator ignores the hints.
-        if !self.request.hints.allow(node) {
-            return false;
-        }
         // During a warm-up the answer stays where it is.
         if !self.request.task.is_warm_up() {
             self.ingress.kv_sources.note(self.request, node);
@@ -154,7 +148,7 @@ impl Selection<'_> {
         true
     }
 
-    /// Sends the request to one target; `None` if its session has ended, or it is too old for the request's bound.
+    /// Sends the request to one target; `None` if its session has ended.
     async fn send(
         &self,
         target: IngressTarget,
@@ -174,20 +168,15 @@ impl Selection<'_> {
             IngressTarget::Here => Some(self.send_to_engine(request).await),
             IngressTarget::Coordinator(number) => {
                 let session = self.ingress.coordinators.session(number)?;
-                let answer = self.send_to_coordinator(&session, request, is_try).await?;
+                let answer = self.send_to_coordinator(&session, request, is_try).await;
                 Some(answer.map_err(|failure| self.ingress.retriable_if_listed(failure, &self.request.model)))
             }
         }
     }
 
     async fn send_to_engine(&self, request: Request) -> Result<GrantedStream, Failure> {
-        match self.ingress.generate_here(request).await {
-            Ok(answer) => Ok(GrantedStream::here(self.ingress.id, answer.events, answer.stop_handle)),
-            Err(failure) if failure.update_for_images().is_some() => {
-                Err(Failure::too_old_for_images(&self.request.model, &["this machine".to_owned()]))
-            }
-            Err(failure) => Err(failure),
-        }
+        let answer = self.ingress.generate_here(request).await?;
+        Ok(GrantedStream::here(self.ingress.id, answer.events, answer.stop_handle))
     }
 
     async fn send_to_coordinator(
@@ -195,11 +184,8 @@ impl Selection<'_> {
         session: &Session,
         mut request: Request,
         is_try: bool,
-    ) -> Option<Result<GrantedStream, Failure>> {
+    ) -> Result<GrantedStream, Failure> {
         if request.hints.finish_within_ms.is_some() {
-            if session.version() < SPEEDS_SINCE {
-                return None;
-            }
             // The estimate of its time elsewhere needs the length of the KV that can be fetched.
             let source = request.hints.kv_source;
             request.hints.kv_source_tokens =
@@ -207,10 +193,10 @@ impl Selection<'_> {
         }
         let id = self.ingress.id;
         if !is_try {
-            return Some(pomona_dispatch::ask(session, id, request, GRANT_TIMEOUT).await);
+            return pomona_dispatch::ask(session, id, request, GRANT_TIMEOUT).await;
         }
         let timeout = if self.here == LocalModel::Busy { OFFLOAD_TIMEOUT } else { FASTER_NODE_TIMEOUT };
-        Some(pomona_dispatch::ask_within(session, id, request, timeout).await)
+        pomona_dispatch::ask_within(session, id, request, timeout).await
     }
 
     /// The bound on the request's time elsewhere: its owner's, or a slow engine's own time. None holds on a drained node or a silent engine, nor for a

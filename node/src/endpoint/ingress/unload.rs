@@ -29,7 +29,7 @@ impl Ingress {
                 return Ok(());
             }
             Some(true) => "it is pinned or kept",
-            None => "the coordinator is too old to say whether it is pinned",
+            None => "no coordinator has said yet whether it is pinned",
         };
         Err(format!("{why}; `pomona stop {model}` unloads it"))
     }
@@ -41,8 +41,7 @@ impl Ingress {
             ..AdminCall::get(STOP_ON_NODE.path([&self.id, model]))
         }));
         for session in self.coordinators.open_sessions() {
-            if session.version() >= request.since()
-                && let Some(call) = AcceptedCall::offer(&session, &request, STOP_TIMEOUT).await
+            if let Some(call) = AcceptedCall::offer(&session, &request, STOP_TIMEOUT).await
                 && let Ok(response) = call.confirm(STOP_TIMEOUT).await
             {
                 tracing::debug!(%model, status = %response.status(), "asked for a stop");

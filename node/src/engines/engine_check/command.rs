@@ -8,6 +8,7 @@ use std::time::Duration;
 use pomona_common::machine::selftest::{
     DISABLE_VARIABLE, EngineSelftest, PROGRESS_VARIABLE, SelftestProgress,
 };
+use pomona_common::protocol::PROTOCOL;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -45,12 +46,16 @@ pub enum EngineFault {
     Timeout(Duration),
     #[error("pomona-engine is of another version and lacks this command: install Pomona again")]
     Unsupported,
+    #[error(
+        "pomona-engine is of another version, with protocol {0} instead of {PROTOCOL}: install Pomona again"
+    )]
+    OtherProtocol(u16),
 }
 
 impl EngineFault {
     /// Whether a serving engine would fail in the same way.
     pub(super) fn is_fatal(&self) -> bool {
-        matches!(self, Self::Spawn(_) | Self::Library { .. } | Self::Failed(_))
+        matches!(self, Self::Spawn(_) | Self::Library { .. } | Self::Failed(_) | Self::OtherProtocol(_))
     }
 
     /// Reads the messages of the system's loader, which fails before the engine can report anything.
@@ -87,7 +92,7 @@ fn library_remedy(detail: &str) -> &'static str {
     }
 }
 
-/// The output of `pomona-engine info`. Older engines leave fields out.
+/// The output of `pomona-engine info`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EngineInfo {
@@ -98,7 +103,7 @@ pub struct EngineInfo {
     pub mlx_library: Option<PathBuf>,
     /// Bytes that the GPU can work with.
     pub gpu_limit: Option<u64>,
-    /// Version of the protocol whose commands it knows; 0 from engines before 0.3.0.
+    /// Version of the protocol whose commands it knows.
     pub protocol: u16,
 }
 
@@ -132,9 +137,10 @@ impl Form {
 /// Lets the engine compute one product and describe itself.
 ///
 /// # Errors
-/// It gave no result.
+/// It gave no result, or is of another protocol than this program.
 pub async fn info(program: &Path) -> Result<EngineInfo, EngineFault> {
-    ask(Command::new(program).arg("info"), INFO_TIMEOUT, drop).await
+    let info: EngineInfo = ask(Command::new(program).arg("info"), INFO_TIMEOUT, drop).await?;
+    if info.protocol == PROTOCOL { Ok(info) } else { Err(EngineFault::OtherProtocol(info.protocol)) }
 }
 
 /// Lets the engine compare its blocks with their references. Failed checks are part of the result. Only the full form

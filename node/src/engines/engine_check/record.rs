@@ -140,10 +140,6 @@ impl Record {
         !self.switched_off().is_empty() || !self.outcome.wrong_checks().is_empty()
     }
 
-    pub(crate) fn protocol(&self) -> u16 {
-        self.identity.engine.protocol
-    }
-
     pub(crate) fn switched_off(&self) -> BTreeSet<FastPath> {
         match &self.outcome {
             Outcome::Tested { switched_off, .. } => switched_off.clone(),

@@ -154,7 +154,7 @@ impl Loads {
         };
         let model = self.names.translate(name);
         let stored = self.stored();
-        if engine.supports_reuse()
+        if engine.is_mlx()
             && let Some(options) =
                 self.settings.for_load(&record.name, &stored, |draft| self.store.path(draft))
             && !engine.send(EngineCommand::ModelOptions { model: model.clone(), options })
@@ -198,7 +198,7 @@ impl Loads {
     }
 
     pub(super) fn follow_drafts(&mut self, stored: &[ModelRecord], is_idle: bool, engine: &EngineProcess) {
-        if !engine.supports_reuse() {
+        if !engine.is_mlx() {
             return;
         }
         let settings = &self.settings;

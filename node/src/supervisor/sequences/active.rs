@@ -159,7 +159,7 @@ impl Active {
         sockets: &mut KvSockets,
         engine: &EngineProcess,
     ) {
-        if engine.supports_reuse()
+        if engine.is_mlx()
             && let Some(kv) = KvRequest::of(&self.request)
             && kv.source != own
             && let Some((command, guard)) = sockets.fetch(sequence, kv)
@@ -177,7 +177,7 @@ impl Active {
         sockets: &mut KvSockets,
         engine: &EngineProcess,
     ) {
-        if engine.supports_stages()
+        if engine.is_mlx()
             && let Some((command, guard)) = sockets.fetch_stages(sequence, &self.request, own)
             && engine.send(command)
         {

@@ -1,4 +1,4 @@
-//! Sends the settings of optional features to engines that know them.
+//! Sends the settings that only the MLX engine has.
 
 use std::path::PathBuf;
 
@@ -40,14 +40,8 @@ impl Features {
     pub(super) fn start(&mut self, engine: &EngineProcess) {
         self.is_sent = false;
         self.may_tune = false;
-        if engine.supports_reuse() {
+        if engine.is_mlx() {
             engine.send(EngineCommand::Speculation(self.speculation));
-        } else if engine.is_mlx() {
-            tracing::warn!(
-                "the engine is older than this node: the disk cache, KV transfer, speculation and settings of models are off"
-            );
-        }
-        if engine.supports_tuning() {
             let folder = self.tuning_folder.to_string_lossy().into_owned();
             engine.send(EngineCommand::TuningFolder(folder));
         }
@@ -56,7 +50,7 @@ impl Features {
 
     /// Tells the engine when the permission to tune changes.
     pub(super) fn permit_tuning(&mut self, engine: &EngineProcess, is_allowed: bool) {
-        let may_tune = is_allowed && self.tune && engine.supports_tuning();
+        let may_tune = is_allowed && self.tune && engine.is_mlx();
         if may_tune != self.may_tune && engine.send(EngineCommand::MayTune(may_tune)) {
             self.may_tune = may_tune;
         }
@@ -68,7 +62,7 @@ impl Features {
 
     pub(super) fn has_disk_cache(&self, engine: &EngineProcess) -> bool {
         let settings = self.disk_cache.borrow();
-        engine.supports_reuse() && settings.as_ref().is_some_and(|now| !now.scopes.is_empty())
+        engine.is_mlx() && settings.as_ref().is_some_and(|now| !now.scopes.is_empty())
     }
 
     /// Waits for new settings of the disk cache. Cancel-safe.
@@ -81,7 +75,7 @@ impl Features {
 
     /// Also runs at every tick, so that a full queue does not leave the engine with a revoked key.
     pub(super) fn send_pending(&mut self, engine: &EngineProcess) {
-        if engine.supports_reuse() && !self.is_sent {
+        if engine.is_mlx() && !self.is_sent {
             let settings = self.disk_cache.borrow_and_update().clone();
             self.is_sent = settings.is_none_or(|settings| engine.send(EngineCommand::DiskCache(settings)));
         }
@@ -92,32 +86,19 @@ impl Features {
 mod tests {
     use std::collections::BTreeMap;
 
-    use pomona_common::protocol_versions::PROTOCOL;
-
     use super::*;
 
-    fn start_frame(request: Request, protocol: u16) -> Vec<u8> {
-        let command = EngineCommand::Start { sequence: 1, request: Box::new(request) };
-        pomona_wire::encode_for(&command, protocol).unwrap()
-    }
-
     #[test]
-    fn the_loop_guard_needs_the_setting_the_request_and_a_new_engine()
-    -> Result<(), Box<dyn std::error::Error>> {
+    fn the_loop_guard_needs_the_setting_and_the_request() -> Result<(), Box<dyn std::error::Error>> {
         let variables: BTreeMap<String, String> = BTreeMap::new();
-        for (file, protocol, loop_guard, is_guarded) in [
-            ("", PROTOCOL, true, true),
-            ("", 21, true, false),
-            ("", PROTOCOL, false, false),
-            ("[engine]\nloop_guard = false", PROTOCOL, true, false),
-        ] {
+        for (file, loop_guard, is_guarded) in
+            [("", true, true), ("", false, false), ("[engine]\nloop_guard = false", true, false)]
+        {
             let features = Features::new(&Config::load(file, &variables)?, watch::channel(None).1);
-            let unguarded = Request { stop_tokens: vec![2], ..Request::new("m".parse()?) };
-            let mut request = unguarded.clone();
+            let mut request = Request::new("m".parse()?);
             request.hints.loop_guard = loop_guard;
             features.restrict(&mut request);
-            let differs = start_frame(request, protocol) != start_frame(unguarded, protocol);
-            assert_eq!(differs, is_guarded, "{file} {protocol}");
+            assert_eq!(request.hints.loop_guard, is_guarded, "{file}");
         }
         Ok(())
     }

@@ -88,7 +88,7 @@ pub(crate) fn fold(mut config: Value, files: &Sidecars) -> Result<Option<Value>,
         section["pooling_before_dense"] = section["pooling"].take();
         section["dense"] = json!(dense);
     }
-    // Older nodes would compute another digest of the template, and so refuse copies of a model that they can run.
+    // Another template would change the digests of stored models.
     let runs_on_older_nodes = dense.is_empty() && matches!(family, None | Some(Family::Bert));
     if pools_prompt
         && !runs_on_older_nodes

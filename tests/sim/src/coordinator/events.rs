@@ -60,7 +60,7 @@ impl Coordinator {
     /// Queues the standby copy of a turn. A `holder` that is its own `ingress` has asked for it.
     pub(super) fn queue_copy(&mut self, request: Request, holder: NodeId, ingress: Option<NodeId>, now: u64) {
         let turn = Turn { request, holder, ingress, is_asked: ingress == Some(holder) };
-        if self.router.is_none() && self.state.refuses_copy(&turn).is_none() {
+        if self.router.is_none() && self.by_load.is_none() && self.state.refuses_copy(&turn).is_none() {
             self.errands.copies.push(turn, Duration::from_millis(now));
         }
     }

@@ -71,7 +71,7 @@ impl Coordinator {
 
     /// Records the use that nodes report, as `coordinator/src/nodes/inventory.rs` does.
     pub(super) fn uses_to_record(&self, inventory: &Inventory, now_s: u64) -> Vec<Command> {
-        let uses = inventory.values().flat_map(|node| node.uses.iter().flatten());
+        let uses = inventory.values().flat_map(|node| &node.uses);
         let used = uses.filter(|(_, used)| used.is_demand());
         used.filter_map(|(model, used)| self.record_use(model, now_s - used.idle_s, now_s)).collect()
     }

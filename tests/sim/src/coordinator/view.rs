@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Class, NodeId, Request, Seek, ShedLevel};
 use pomona_decide::dispatch::{Cluster, KvSource, NodeSnapshot, PEOPLE_MEMORY, RequestKind, Search};
@@ -42,7 +41,6 @@ impl View<'_> {
     }
 
     pub(super) fn snapshot(&self, request: &Request) -> Cluster<'_> {
-        let is_by_load = self.coordinator.by_load.is_some();
         let awake = self.coordinator.machine.awake(self.now);
         let in_flight = self.in_flight.borrow();
         let is_recent = |at: u64| Duration::from_millis(awake - at) < PEOPLE_MEMORY;
@@ -60,10 +58,8 @@ impl View<'_> {
                 has_had_people: connected.people_seen_at.is_some_and(is_recent),
                 context: connected.capacity.context(&request.model),
                 speed: connected.model_speeds.get(&request.model).copied(),
-                protocol: if is_by_load { by_load::PROTOCOL } else { STAGES_SINCE },
                 // Simulated models have one version.
                 is_outdated: false,
-                is_blind: false,
             });
         }
         Cluster { state: &self.coordinator.state, nodes, now_s: self.now_s }
@@ -115,11 +111,7 @@ impl View<'_> {
             };
             affinity.kv_sources_among((request, &PrefixHashes::of(request)), target, holders, now)
         };
-        let source = |node: &NodeSnapshot| KvSource {
-            node: node.id,
-            protocol: node.protocol,
-            report_age: node.report_age,
-        };
+        let source = |node: &NodeSnapshot| KvSource { node: node.id, report_age: node.report_age };
         sources.into_iter().filter_map(find).map(source).collect()
     }
 
@@ -172,9 +164,11 @@ impl Targets<NodeId> for View<'_> {
         }
         let (search, cluster) = (self.search(request, avoid), self.snapshot(request));
         let sources = self.kv_sources(&cluster, request, place);
-        let mut sent = search.request_for(cluster.state, place, STAGES_SINCE, sources);
+        let mut sent = search.request_for(cluster.state, place, sources);
         sent.hints.awaits_place = self.parking(request) == Some(place);
-        if let Ok(plan) = cluster.stage_plan(SharedPrefill::default(), search, place) {
+        if self.coordinator.by_load.is_none()
+            && let Ok(plan) = cluster.stage_plan(SharedPrefill::default(), search, place)
+        {
             plan.announce(request, &mut sent);
             let stages = plan.stages.iter();
             let stages = stages.map(|(node, stage)| (*node, stage_request(&sent, *stage)));

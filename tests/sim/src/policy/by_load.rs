@@ -1,4 +1,4 @@
-//! Pomona's routing of protocol 25, to compare with: the longest cached prefix, no node with a much slower prefill, the
+//! A router by load, to compare with: the longest cached prefix, no node with a much slower prefill, the
 //! lowest load, the lowest id. It forgets prefixes after 15 minutes, and has neither standby copies nor stages.
 
 use std::cmp::Reverse;
@@ -8,8 +8,6 @@ use std::time::Duration;
 use pomona_common::{Accounting, Class, ModelName, NodeId, Request, limits};
 use pomona_routing::{Affinity, Candidate, PrefixHashes};
 
-/// The last protocol with this rule.
-pub const PROTOCOL: u16 = 25;
 /// Nodes whose prefill takes this many times as long as on the fastest free one of their kind are asked later.
 const SLOW_PREFILL_FACTOR: f64 = 1.4;
 /// Requests by which a node with a cached prefix may exceed the least loaded one of its kind.

@@ -33,6 +33,30 @@ pub(super) fn refusal(facts: &Facts) -> Option<Finding> {
     if refusals.contains(&NodeRefusal::Duplicate) {
         return Some(finding(Level::Bad, PLACE, format!("{DUPLICATE}: {DUPLICATE_CAUSE}"), DUPLICATE_REMEDY));
     }
+    // Beside a coordinator that answers, another one that is too old is a problem of the cluster.
+    if let Some(refusal) = refusals
+        .iter()
+        .find(|refusal| refusal.of_versions().is_some())
+        .filter(|_| !matches!(facts.status, Some(Ok(_))))
+    {
+        let (problem, remedy) = if *refusal == NodeRefusal::Outdated {
+            (
+                "the coordinators refuse this machine, whose Pomona is too old for them",
+                "run `pomona update PACKAGE` here",
+            )
+        } else {
+            (
+                "the coordinators' Pomona is too old for this machine's",
+                "on each coordinator's machine, stop Pomona, run the new `install.sh`, and start it again",
+            )
+        };
+        return Some(finding(
+            Level::Bad,
+            PLACE,
+            problem,
+            format!("{remedy}; this machine's own models answer meanwhile"),
+        ));
+    }
     refusals.contains(&NodeRefusal::Unapproved).then(|| {
         finding(
             Level::Bad,

@@ -22,16 +22,13 @@ const mebibytes = (mib) => size(mib * MIB);
 
 /** @param {Mac} mac @param {number} nowS */
 export function historyCharts({ id, comfort_watts }, nowS) {
-  // An older coordinator only has the history of all nodes at once.
-  const hasOwnRoute = may("GET", "nodes/{node}/history/{series}/{span_s}");
-  if (!hasOwnRoute && !may("GET", "history/{series}/{span_s}")) return null;
+  if (!may("GET", "nodes/{node}/history/{series}/{span_s}")) return null;
   /**
    * @param {string} title @param {string} series
    * @param {Pick<import("../../charts.js").Axes, "format" | "limit" | "tone">} axes
    */
   const chart = (title, series, axes) => {
-    const path = /** @type {const} */ (`history/${series}/${chosen.spanS}`);
-    const { value, error } = poll(hasOwnRoute ? `nodes/${id}/${path}` : path, POLL_INTERVAL_MS);
+    const { value, error } = poll(`nodes/${id}/history/${series}/${chosen.spanS}`, POLL_INTERVAL_MS);
     const { points, startS, stepS } = averaged(value?.nodes[id] ?? [], nowS);
     const figure = lineChart(title, points, { startS, endS: nowS, stepS, ...axes });
     return h("div", { class: "card" }, h("h3", {}, title), error ? hint(sentence(error)) : figure);

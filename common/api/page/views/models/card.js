@@ -141,14 +141,10 @@ const place = (model, change) => report(admin("PATCH", `models/${model}`, change
 
 /** @param {string} model */
 function unload(model) {
-  if (may("PUT", "stops/{*name}")) {
-    return report(
-      admin("PUT", `stops/${model}`),
-      `${model} is unloaded when its answers have ended, until its next request.`,
-    );
-  }
-  // Coordinators before 0.4.0 unload only by policy.
-  return confirm(`Unload ${model} everywhere, and remove its pins?`) && place(model, { replicas: 0, pins: [] });
+  return report(
+    admin("PUT", `stops/${model}`),
+    `${model} is unloaded when its answers have ended, until its next request.`,
+  );
 }
 
 /** @param {string} model */

@@ -11,8 +11,7 @@ const UNFOLDED_ITEMS = 3;
 
 export function attention() {
   const { value, status } = poll("attention", SLOW_POLL_INTERVAL_MS);
-  // Coordinators before 0.4.0 lack the route, but have warnings in their status.
-  if (status === 403 || status === 404) return warnings();
+  if (status === 403) return warnings();
   const items = value?.items ?? [];
   const folded = items.slice(UNFOLDED_ITEMS);
   return items.length > 0 && panel(

@@ -1,5 +1,5 @@
 //! Continues an answer behind the mark that ends its reasoning, as if the model had written it: at a budget of tokens, or
-//! where the model ends without closing its reasoning. Every node from 0.1.0 on resumes answers, as after a failover.
+//! where the model ends without closing its reasoning. Nodes resume such answers, as after a failover.
 
 use pomona_common::{Request, Task};
 

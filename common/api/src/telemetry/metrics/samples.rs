@@ -27,10 +27,9 @@ impl Samples {
         self.push(family, labels, metric);
     }
 
-    /// Adds a histogram of milliseconds, in seconds. An older node's gets today's buckets: a sum over nodes with
-    /// different ones is not cumulative, which distorts its quantiles.
+    /// Adds a histogram of milliseconds, in seconds.
     pub(super) fn latencies(&mut self, family: &Family, labels: &[String], millis: &Histogram) {
-        self.histogram(family, labels, &millis.widened_to(&Histogram::for_millis()), 1e-3);
+        self.histogram(family, labels, millis, 1e-3);
     }
 
     /// Adds a histogram, with its unit multiplied by `scale`.

@@ -90,23 +90,6 @@ fn a_lost_member_is_listed_without_a_report() {
 }
 
 #[test]
-fn an_older_nodes_latencies_have_todays_buckets() {
-    for (mut millis, within_131_s) in [(Histogram::new(1.0, 18), 1), (Histogram::for_millis(), 2)] {
-        millis.record(5.0);
-        millis.record(100_000.0);
-
-        let mut samples = Samples::default();
-        samples.latencies(&families::FIRST_BYTE_SECONDS, &["batch".to_owned()], &millis);
-        let text = samples.finish();
-
-        let counts = [("65.536", 1), ("131.072", within_131_s), ("4194.304", within_131_s), ("+Inf", 2)];
-        for (bound, count) in counts {
-            assert!(text.contains(&format!("le=\"{bound}\"}} {count}\n")), "{bound} in\n{text}");
-        }
-    }
-}
-
-#[test]
 fn a_stall_is_labelled_with_the_cause_that_its_node_names() {
     let engine = EngineReport {
         knobs: EngineKnobs::default().paced(0),

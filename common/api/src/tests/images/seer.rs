@@ -46,9 +46,6 @@ pub(super) fn prompt_text(request: &Request) -> String {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Cluster {
     Current,
-    TooOld,
-    /// Its nodes are too old to say whether a model sees.
-    NeverUpdated,
     /// Its node is back after the first look-up of a model's vision.
     Reconnecting,
     /// No node is connected, and a cloud takes all that it may.
@@ -121,7 +118,6 @@ impl Fake for Seer {
 
     fn vision_spec(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
         match (self.cluster, self.was_asked.swap(true, Ordering::Relaxed)) {
-            (Cluster::NeverUpdated, _) => Err(Failure::too_old_for_images(&model.name, &["mini".to_owned()])),
             (Cluster::Offline, _) | (Cluster::Reconnecting, false) => {
                 Err(Failure::vision_unknown(&model.name))
             }
@@ -139,9 +135,6 @@ impl Fake for Seer {
     }
 
     fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {
-        if self.cluster == Cluster::TooOld && !request.images.is_empty() {
-            return Err(Failure::too_old_for_images(&request.model, &["mini".to_owned()]));
-        }
         self.requests.lock().unwrap().push(request);
         Ok(self.base.spawn(1, |sender| async move {
             let _ = sender.send(finished()).await;

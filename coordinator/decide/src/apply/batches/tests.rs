@@ -204,7 +204,6 @@ fn a_cancelled_job_keeps_its_finished_lines() {
     assert_refused(&mut state, &BatchCommand::AddSegment(segment(1, 1)), "ended as cancelled");
     commit(&mut state, &BatchCommand::DeleteJob(JOB));
     assert_eq!(state.batches.blobs().count(), 0);
-    assert_eq!(state.since(), 17, "the stored version does not go back");
 }
 
 #[test]
@@ -250,13 +249,4 @@ fn energy_that_was_not_measured_stays_unknown() {
         totals.add(&JobTotals { joules, ..JobTotals::default() });
         assert_eq!((totals.joules, totals.own_joules), (sum, None));
     }
-}
-
-#[test]
-fn a_batch_is_refused_while_a_coordinator_is_older() {
-    let (state, upload) = (cluster(), Command::from(BatchCommand::AddFile(file(OWNER, 1))));
-    assert_eq!(state.since(), 12);
-    let why = crate::upgrade::too_new(&upload, &state, [(2, Some(17)), (3, Some(16))]).unwrap();
-    assert!(why.contains("coordinator 3 runs an older program"), "{why}");
-    assert_eq!(crate::upgrade::too_new(&upload, &state, [(2, Some(17))]), None);
 }

@@ -52,22 +52,3 @@ fn a_refusal_prefers_the_planners_reason() {
         assert_eq!(detail(not_loaded(&model(), reasons, is_any_connected)), expected);
     }
 }
-
-#[test]
-fn images_are_refused_only_if_every_permitted_node_is_blind() {
-    let named = |scene: &Scene| {
-        let refusal = scene.cluster().refusal_of_images(&scene.request)?;
-        let detail = refusal.update_for_images().unwrap();
-        let names = ["rack", "spare", "rented"].into_iter();
-        Some(names.filter(|name| detail.contains(name)).count())
-    };
-    let cases: &[Case<Option<usize>>] = &[
-        ("one sees", |_| {}, None),
-        ("it is loading", |scene| scene.node(LAPTOP).report = None, None),
-        ("it is updating", |scene| scene.node(LAPTOP).is_outdated = true, None),
-        ("it is gone", |scene| scene.nodes.retain(|node| node.id != LAPTOP), Some(3)),
-        ("it is in another pool", |scene| scene.request.pools = Pools::only([MachineRole::Rack]), Some(2)),
-        ("no node is connected", |scene| scene.nodes.clear(), None),
-    ];
-    check(Scene::seeing_only_on_laptop, named, cases);
-}

@@ -29,9 +29,8 @@ fn asked(scene: &Scene) -> [Option<NodeId>; 2] {
     let holders = Holders { replicas: &replicas, is_live: &|_| true };
     let hashes = PrefixHashes::of(request);
     let nodes = Affinity::default().kv_sources_among((request, &hashes), target, holders, Duration::ZERO);
-    let sources =
-        nodes.into_iter().map(|node| KvSource { node, protocol: PROTOCOL, report_age: ReportAge::NOW });
-    let sent = scene.search().request_for(&scene.state, target, PROTOCOL, sources);
+    let sources = nodes.into_iter().map(|node| KvSource { node, report_age: ReportAge::NOW });
+    let sent = scene.search().request_for(&scene.state, target, sources);
     [Some(target), sent.hints.kv_source]
 }
 
@@ -40,7 +39,6 @@ fn only_permitted_rack_nodes_are_in_the_order_and_older_ones_last() {
     let cases: &[Case<&[NodeId]>] = &[
         ("idle", |_| {}, &[RACK, SPARE]),
         ("busy", |scene| scene.fill_slots(RACK), &[RACK, SPARE]),
-        ("older", |scene| scene.node(RACK).protocol = 25, &[SPARE, RACK]),
         ("outdated", |scene| scene.node(RACK).is_outdated = true, &[SPARE]),
         ("other pools", |scene| scene.request.pools = Pools::only([MachineRole::Laptop]), &[]),
     ];

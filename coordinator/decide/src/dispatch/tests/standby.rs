@@ -1,6 +1,5 @@
 use pomona_common::machine::conditions::Supply;
 use pomona_common::policy::key::{KeyHash, KeyRecord};
-use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::unit::Reading;
 use pomona_common::{ClassReason, KeyId};
 use pomona_routing::standby::{NoCopy, Turn};
@@ -17,7 +16,6 @@ fn long_turn() -> Scene {
     scene.request.prompt = (0..TOKENS).collect();
     for node in &mut scene.nodes {
         node.context = Some(2 * TOKENS);
-        node.protocol = STAGES_SINCE;
     }
     scene
 }
@@ -55,8 +53,6 @@ fn a_turn_on_the_rack_is_copied_to_another_rack_machine_that_could_continue_it()
         ("private key", |scene| use_key(scene, true), Err(NoCopy::PrivateKey)),
         ("rented endpoint", |scene| scene.ingress = Some(RENTED), Err(NoCopy::NotVouched)),
         ("holder unplugged", |scene| unplug(scene, RACK), Err(NoCopy::OnBattery)),
-        ("old holder", |scene| scene.node(RACK).protocol -= 1, Err(NoCopy::HolderAbsent)),
-        ("old target", |scene| scene.node(SPARE).protocol -= 1, none()),
         ("target unplugged", |scene| unplug(scene, SPARE), none()),
         ("target drains", |scene| scene.drain(SPARE), none()),
         ("no KV cache", |scene| scene.node(SPARE).context = None, none()),

@@ -14,7 +14,6 @@ fn the_three_best_permitted_nodes_are_tried() {
         ("all failed but one", |scene| scene.avoid = vec![RACK, SPARE, RENTED], &[LAPTOP, RACK, SPARE]),
         ("excluded", |scene| scene.request.hints.excluded = vec![RACK, SPARE], &[RENTED, LAPTOP]),
         ("outdated", |scene| scene.node(RACK).is_outdated = true, OTHERS),
-        ("blind", |scene| scene.node(RACK).is_blind = true, OTHERS),
         ("not loaded", |scene| scene.engine(RACK).models.clear(), OTHERS),
         ("too small", |scene| scene.node(RACK).context = Some(1), OTHERS),
         ("full", |scene| scene.fill_slots(RACK), OTHERS),
@@ -37,7 +36,6 @@ fn planned_nodes_are_tried_only_if_no_loaded_one_is_expected_to_grant() {
         ("failed", |scene| scene.avoid = vec![RACK], PLANNED),
         ("too small", |scene| scene.node(RACK).context = Some(1), PLANNED),
         ("outdated", |scene| scene.node(RACK).is_outdated = true, PLANNED),
-        ("blind", |scene| scene.node(RACK).is_blind = true, PLANNED),
         ("excluded", |scene| scene.request.hints.excluded = vec![RACK], PLANNED),
         ("restarts", |scene| scene.node(RACK).report = None, &[RACK, SPARE, RENTED]),
         (
@@ -121,16 +119,4 @@ fn only_a_request_without_target_or_candidate_waits_for_a_replica() {
         ),
     ];
     check(Scene::loaded_only_on_rack, Scene::waits, cases);
-}
-
-#[test]
-fn a_node_that_sees_is_tried_behind_any_number_of_blind_ones() {
-    let cases: &[Case<&[NodeId]>] = &[
-        ("new", |_| {}, &[LAPTOP]),
-        ("failing over", |scene| scene.avoid = vec![LAPTOP], &[LAPTOP]),
-        ("still loading", |scene| scene.node(LAPTOP).report = None, &[LAPTOP]),
-        ("moving away", |scene| scene.request.seek = Seek::Better, &[]),
-        ("warmed up", |scene| scene.request.seek = Seek::At(RACK), &[]),
-    ];
-    check(Scene::seeing_only_on_laptop, Scene::tries, cases);
 }

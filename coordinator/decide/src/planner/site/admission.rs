@@ -75,9 +75,6 @@ impl Site<'_> {
         if self.node.lacks_folder {
             return Err(Rejected::NoFolder);
         }
-        if self.node.is_too_old_for(model) {
-            return Err(Rejected::NoEncoders);
-        }
         match self.availability {
             // The plan has already counted the disk space of an assigned model.
             _ if self.holds.contains(&model.name) => Ok(()),
@@ -150,7 +147,6 @@ impl Site<'_> {
             Some(own) if own.digests == model.digests => Ok(()),
             Some(_) => Err(Rejected::OtherContents),
             None if self.node.lacks_folder => Err(Rejected::NoFolder),
-            None if self.node.is_too_old_for(model) => Err(Rejected::NoEncoders),
             // A model that was deleted from this node is copied back only if its policy has a pin or a replica count.
             None if self.node.removed.contains(&model.name)
                 && self.offered.contains_key(model.digests.weights.as_str())

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use pomona_common::machine::report::{EngineReport, LoadedModel, NodeReport};
-use pomona_common::protocol_versions::STAGES_SINCE;
 use pomona_common::request::PromptImage;
 use pomona_common::{
     Audience, Class, Line, MachineRole, ModelDigests, ModelRecord, Pools, Request, ShedLevel, Task,
@@ -66,9 +65,7 @@ impl Scene {
                 has_had_people: false,
                 context: None,
                 speed: Some(MINI),
-                protocol: STAGES_SINCE,
                 is_outdated: false,
-                is_blind: false,
             });
         }
         Self { state, nodes, request, avoid: Vec::new(), ingress: None }
@@ -129,7 +126,6 @@ fn other_replicas_are_left_out() {
     let cases: &[Case] = &[
         ("laptop", |s| s.set_role(HELPER, MachineRole::Laptop)),
         ("rented", |s| s.set_role(HELPER, MachineRole::Rented)),
-        ("older", |s| s.nodes[1].protocol = STAGES_SINCE - 1),
         ("no speeds", |s| s.nodes[1].speed = None),
         ("other version", |s| s.nodes[1].is_outdated = true),
         ("not loaded", |s| s.engine(1).models.clear()),
@@ -161,7 +157,6 @@ fn the_decoder_has_to_be_an_idle_rack_machine_with_memory() {
         ("laptop", |s| s.set_role(DECODER, MachineRole::Laptop)),
         ("just asked", |s| s.nodes[0].in_flight.begin(RequestKind::of(&s.request))),
         ("busy", |s| s.report_running(0, 2)),
-        ("older", |s| s.nodes[0].protocol = STAGES_SINCE - 1),
         ("outside the pools", |s| s.request.pools = Pools::only([MachineRole::Laptop])),
     ];
     check(cases, Err(Unshared::DecoderUnfit));

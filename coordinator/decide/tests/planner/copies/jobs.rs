@@ -114,7 +114,7 @@ impl World {
     fn run_lines(&mut self, model: usize) {
         let used = ModelUse { class: Some(Class::Batch), has_only_jobs: true, ..ModelUse::default() };
         for i in self.holders(model) {
-            self.node(i).uses = Some([(name(model), used)].into());
+            self.node(i).uses = [(name(model), used)].into();
             self.node(i).busy = [name(model)].into();
             self.node(i).queued = [name(model)].into();
         }
@@ -133,15 +133,12 @@ impl World {
         let class = (has_only_jobs && idle_s < 120).then_some(Class::Batch);
         let used = ModelUse { class, idle_s, has_only_jobs, ..ModelUse::default() };
 
-        self.node(i).uses.get_or_insert_default().insert(name(model), used);
+        self.node(i).uses.insert(name(model), used);
         self.node(i).busy.remove(&name(model));
     }
 
     fn set_user(&mut self, i: usize, model: usize, class: Class) {
-        self.node(i)
-            .uses
-            .get_or_insert_default()
-            .insert(name(model), ModelUse { class: Some(class), ..ModelUse::default() });
+        self.node(i).uses.insert(name(model), ModelUse { class: Some(class), ..ModelUse::default() });
     }
 
     fn speed_limit(&self) -> String {
@@ -298,7 +295,6 @@ fn a_long_job_replaces_only_unused_models_that_keep_two_replicas() {
             &[0],
             STAY,
         ),
-        ("older nodes do not tell", |world| (1..4).for_each(|i| world.node(i).uses = None), &[0], STAY),
     ];
     check(tight_team, cases);
 }
@@ -403,7 +399,7 @@ fn each_nights_job_gives_back_the_context_that_agents_need() {
         (2..4).for_each(|i| world.set_idle(i, JOB, 60));
         world.settle_with_copies();
         assert_eq!(world.holders(JOB), [0, 1], "{night}");
-        (2..4).for_each(|i| world.node(i).uses = None);
+        (2..4).for_each(|i| world.node(i).uses.clear());
     }
 }
 

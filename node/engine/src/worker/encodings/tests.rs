@@ -306,22 +306,6 @@ fn unfit_requests_fail_and_the_canary_succeeds() {
 }
 
 #[test]
-fn yes_no_reranker_refuses_the_pairs_of_an_older_endpoint_and_answers_the_canary() {
-    let mut engine = Engine::new("qwen3_reranker_q4", in_f32());
-    engine.goldens[0].first_segment = engine.goldens[0].tokens.len() as u32;
-    engine.start(1, Class::Interactive, 0..2);
-    let canary = Request::canary("tiny".parse().unwrap());
-    engine.worker.start(2, canary).unwrap();
-    let results = engine.results();
-    let is_refused = matches!(
-        &results[&1][..],
-        [GenerationEvent::Failed(Failure::Invalid { message, .. })] if message.contains("update that machine")
-    );
-    assert!(is_refused, "{results:?}");
-    assert!(matches!(results[&2][..], [GenerationEvent::Finished { .. }]), "{results:?}");
-}
-
-#[test]
 fn an_encoder_is_reported_and_unloaded() {
     let mut engine = Engine::new("bert", in_f32());
     let model: ModelName = "tiny".parse().unwrap();

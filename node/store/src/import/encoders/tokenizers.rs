@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Map, Value, json};
 
 use crate::StoreError;
@@ -10,7 +11,6 @@ use crate::tokenizer_gguf::{self, Tokenizer, Tokens};
 
 /// Begins a word in GGUF's vocabularies.
 const SPACE: char = '▁';
-const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 pub(super) fn of_gemma(gguf: &Gguf) -> Result<Tokenizer, String> {
     let mut built = tokenizer_gguf::build(gguf).map_err(problem)?;
@@ -121,18 +121,7 @@ fn id_of(tokens: &Tokens<'_>, token: &str) -> Result<usize, String> {
 
 /// Encodes bytes, which files store with or without a sign.
 fn base64(bytes: &[f64]) -> String {
-    let mut text = String::new();
-    for group in bytes.chunks(3) {
-        let mut word = [0; 4];
-        for (byte, number) in word[1..].iter_mut().zip(group) {
-            *byte = *number as i32 as u8;
-        }
-        let word = u32::from_be_bytes(word) as usize;
-        text.extend((0..4).map(|nth| {
-            if nth <= group.len() { char::from(BASE64[(word >> (18 - 6 * nth)) & 63]) } else { '=' }
-        }));
-    }
-    text
+    BASE64_STANDARD.encode(bytes.iter().map(|number| *number as i32 as u8).collect::<Vec<_>>())
 }
 
 fn problem(error: StoreError) -> String {

@@ -28,8 +28,3 @@ fn lines_of_a_lost_segment_run_again_and_count_once() {
     commit(&mut state, &end(JOB, 4, JobOutcome::Completed, NOW_S));
     assert_eq!(state.batches.jobs[&JOB].totals.succeeded, 10);
 }
-
-#[test]
-fn dropping_segments_needs_current_coordinators() {
-    assert_eq!(Command::from(drop_second(2, 4)).since(), 19);
-}

@@ -3,7 +3,6 @@ use pomona_common::{KeyPrint, MachineRole};
 use super::*;
 use crate::records::membership::CoordinatorRecord;
 use crate::state::NodeRecord;
-use crate::upgrade::too_new;
 
 /// `NODE` runs beside the founder, and this one beside coordinator 2.
 const SECOND: NodeId = NodeId::from_bits(8);
@@ -131,22 +130,12 @@ fn refused_retirement_changes_nothing() {
     assert!(state == before);
 }
 
-/// Older coordinators replay the same entry.
+/// Stored logs have this entry.
 #[test]
-fn removal_of_0_3_0_still_deletes_and_needs_no_new_version() {
+fn a_stored_removal_still_deletes() {
     let mut state = two_machines();
     done(&mut state, &Command::RemoveCoordinator(2));
     assert_eq!(state.batches.jobs.keys().collect::<Vec<_>>(), [&JOB]);
-    assert_eq!(state.since(), 17);
-}
-
-#[test]
-fn unseen_coordinator_does_not_hold_up_its_own_retirement() {
-    let state = two_machines();
-    let command = retire(&state, 2);
-    assert_eq!(too_new(&command, &state, [(2, None)]), None);
-    assert!(too_new(&command, &state, [(2, Some(17))]).is_some());
-    assert!(too_new(&command, &state, [(2, None), (3, None)]).is_some());
 }
 
 #[test]

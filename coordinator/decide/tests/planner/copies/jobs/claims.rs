@@ -24,10 +24,6 @@ fn unused_minis(count: usize) -> World {
 }
 
 impl World {
-    fn reason(&self, i: usize, model: usize) -> &str {
-        &self.state.plan.nodes[&node(i)].models[&name(model)]
-    }
-
     fn request(&mut self, model: usize) {
         self.ask(&Request::new(name(model)));
         self.used(model, 0);
@@ -151,22 +147,6 @@ fn after_a_job_a_mac_takes_the_stored_model_that_people_requested_last() {
 }
 
 #[test]
-fn a_jobs_reason_names_the_replaced_model_for_older_leaders() {
-    let mut world = minis(1);
-    for model in [JOB, OTHER] {
-        world.start_job_of(BatchId::from_bits(model as u128), Some(model), 50_000);
-        assert!(world.ask(&line(model)));
-        assert_eq!(world.reason(0, model), "for a long batch job, in place of `m00`");
-        world.obey();
-        world.run_lines(model);
-    }
-
-    world.start_job_of(BatchId::from_bits(9), Some(CHAT), 103);
-    assert!(world.ask(&line(CHAT)));
-    assert_eq!(world.reason(0, CHAT), "for a long batch job");
-}
-
-#[test]
 fn an_explanation_ends_with_the_claim() {
     let mut world = minis(4);
     let claim = |world: &World, model, i| world.verdict(model, i).rsplit("; ").next().unwrap().to_owned();
@@ -193,8 +173,7 @@ fn promised_beside_a_job(user: Class, idle_s: u64) -> World {
     }
     assert_eq!([world.holders(JOB), world.holders(OTHER)], [[0], [1]]);
 
-    world.node(1).uses =
-        Some([(name(CHAT), ModelUse { class: Some(user), idle_s, ..ModelUse::default() })].into());
+    world.node(1).uses = [(name(CHAT), ModelUse { class: Some(user), idle_s, ..ModelUse::default() })].into();
     world
 }
 
@@ -323,7 +302,7 @@ fn copying_for_a_job() -> World {
     world.start_job(50_000);
     world.step();
     let mini = world.node(0);
-    (mini.copying, mini.uses, mini.loaded) = (Some(name(JOB)), Some(BTreeMap::new()), BTreeSet::new());
+    (mini.copying, mini.uses, mini.loaded) = (Some(name(JOB)), BTreeMap::new(), BTreeSet::new());
     mini.memory_available = mini.memory_total;
     assert_eq!(world.planned_copies(), [(node(0), name(JOB))].into());
     world

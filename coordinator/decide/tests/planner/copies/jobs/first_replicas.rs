@@ -50,7 +50,7 @@ fn a_jobs_first_replica_goes_to_one_mac_and_leaves_after_the_job() {
             world.set_idle(0, JOB, 30);
             world.settle();
             assert_eq!([world.holders(CHAT), world.holders(JOB)], [vec![0, 1], vec![]]);
-            world.node(0).uses = None;
+            world.node(0).uses.clear();
         }
     }
 }
@@ -86,7 +86,7 @@ fn a_time_to_live_counts_from_a_jobs_last_line() {
 
     for (idle_s, holders) in [(600, vec![0]), (601, vec![])] {
         let used = ModelUse { idle_s, has_only_jobs: true, ..ModelUse::default() };
-        world.node(0).uses = Some([(name(JOB), used)].into());
+        world.node(0).uses = [(name(JOB), used)].into();
         world.settle();
         assert_eq!(world.holders(JOB), holders);
     }

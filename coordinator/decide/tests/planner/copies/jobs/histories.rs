@@ -129,7 +129,7 @@ impl History {
         }
 
         let node = self.world.node(i);
-        (node.loaded, node.queued, node.busy, node.uses) = (loaded, busy.clone(), busy, Some(uses));
+        (node.loaded, node.queued, node.busy, node.uses) = (loaded, busy.clone(), busy, uses);
         node.memory_available = node.memory_total.map(|total| total - bytes);
     }
 

@@ -40,7 +40,7 @@ impl World {
     pub(super) fn keep_busy(&mut self, nodes: &[usize], busy_s: u64) {
         let used = ModelUse { class: Some(Class::Interactive), busy_s, ..ModelUse::default() };
         for i in nodes {
-            self.node(*i).uses = Some([(name(CHAT), used)].into());
+            self.node(*i).uses = [(name(CHAT), used)].into();
             self.node(*i).busy = [name(CHAT)].into();
         }
         self.used(CHAT, 0);
