@@ -64,7 +64,9 @@ check_encrypted_volume() (
 
     "$program" join "$token" --coordinator 127.0.0.1:7712 --service --no-pull
     wait_for_volume "$models"
-    hdiutil isencrypted "$models.sparsebundle" 2>&1 | grep 'encrypted: YES'
+    # `hdiutil isencrypted` cannot open an image that is attached.
+    hdiutil info -plist | plutil -convert json -o - - |
+        jq -e '.images[] | select(."image-path" | endswith("/.pomona-rented/node/models.sparsebundle")) | ."image-encrypted"'
     touch "$models/.kept"
 
     hdiutil detach -force "$models"

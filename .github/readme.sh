@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Starts Pomona, runs README's commands for the other terminal, and fails unless the engine has the given back end.
-# usage: readme.sh metal|cpu PROGRAM START_COMMAND...      PROGRAM replaces README's target/release/pomona
+# usage: readme.sh metal|cpu PROGRAM START_COMMAND...      PROGRAM replaces README's target/bin/pomona
 set -euo pipefail
 
 backend=$1
 program=$2
 shift 2
-commands=$(grep -E '^(target/release/pomona (chat|status)|curl )' "$(dirname "$0")/../README.md")
+commands=$(grep -E '^(target/bin/pomona (chat|status)|curl )' "$(dirname "$0")/../README.md")
 
 # In a process group of its own, the start command ends with all its children.
 set -m

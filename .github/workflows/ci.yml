@@ -42,12 +42,12 @@ jobs:
       - id: readme
         name: README's commands
         timeout-minutes: 75
-        run: .github/logged.sh readme .github/readme.sh "$BACKEND" target/release/pomona cargo xtask up
+        run: .github/logged.sh readme .github/readme.sh "$BACKEND" target/bin/pomona cargo xtask up
       - id: selftest
         name: Self-test
-        if: ${{ !cancelled() && hashFiles('target/release/pomona') != '' }}
+        if: ${{ !cancelled() && hashFiles('target/bin/pomona') != '' }}
         timeout-minutes: 20
-        run: .github/selftest.sh "$BACKEND" target/release/pomona
+        run: .github/selftest.sh "$BACKEND" target/bin/pomona
       - id: first-tier
         name: First tier of tests
         if: ${{ !cancelled() && steps.toolchain.outcome == 'success' }}
@@ -170,7 +170,7 @@ jobs:
         name: Build
         if: ${{ !cancelled() && steps.toolchain.outcome == 'success' }}
         timeout-minutes: 60
-        run: .github/logged.sh build cargo xtask build
+        run: .github/logged.sh build cargo xtask build --release
       - id: mlx-lm
         name: Install mlx-lm
         if: ${{ !cancelled() }}
@@ -183,7 +183,7 @@ jobs:
         if: ${{ !cancelled() && steps.build.outcome == 'success' && steps.mlx-lm.outcome == 'success' }}
         timeout-minutes: 45
         run: >-
-          .github/logged.sh bench-smollm2 .github/bench.sh target/release/pomona "$RUNNER_TEMP/venv/bin/python"
+          .github/logged.sh bench-smollm2 .github/bench.sh target/bin/pomona "$RUNNER_TEMP/venv/bin/python"
           smollm2 HuggingFaceTB/SmolLM2-135M-Instruct
       # The smallest model of the family that README recommends.
       - id: bench-qwen
@@ -191,13 +191,13 @@ jobs:
         if: ${{ !cancelled() && steps.build.outcome == 'success' && steps.mlx-lm.outcome == 'success' }}
         timeout-minutes: 45
         run: >-
-          .github/logged.sh bench-qwen .github/bench.sh target/release/pomona "$RUNNER_TEMP/venv/bin/python"
+          .github/logged.sh bench-qwen .github/bench.sh target/bin/pomona "$RUNNER_TEMP/venv/bin/python"
           qwen mlx-community/Qwen3.5-0.8B-4bit
       - id: selftest
         name: Self-test on Metal
         if: ${{ !cancelled() && steps.build.outcome == 'success' }}
         timeout-minutes: 20
-        run: .github/selftest.sh metal target/release/pomona
+        run: .github/selftest.sh metal target/bin/pomona
       - if: ${{ always() }}
         uses: ./.github/actions/findings
         with:

@@ -217,7 +217,7 @@ fn build_for(kind: Kind) -> anyhow::Result<()> {
         | Kind::Stages
         | Kind::Images => {
             mlx::ensure()?;
-            up::build().map(drop)
+            up::build_release().map(drop)
         }
         // Without MLX.
         Kind::Gateway | Kind::Before | Kind::Idle | Kind::Viewer => {

@@ -18,7 +18,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use self::machine::{DemoMachine, HOT_WATTS};
 use self::team::Team;
-use crate::up;
+use crate::{mlx, up};
 
 const GIB: f64 = (1_u64 << 30) as f64;
 /// Three engines with the default model in a CPU's f32, and four Pomonas.
@@ -86,7 +86,7 @@ pub(crate) fn demo(options: &DemoOptions) -> anyhow::Result<()> {
     }
     let programs = match std::env::var_os("POMONA_TEST_PROGRAMS") {
         Some(built) => std::path::absolute(built)?,
-        None => up::prepare()?,
+        None => mlx::ensure_for_gpu().and_then(|()| up::build_shared())?,
     };
 
     let interrupt = Interrupt::register()?;

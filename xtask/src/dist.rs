@@ -60,7 +60,7 @@ pub(crate) fn dist(target: Option<Target>, url: Option<&str>) -> anyhow::Result<
     let (out, url) = (crate::target().join("dist"), url.map(|url| url.trim_end_matches('/')));
     if target.is_none() || Build::NATIVE.is_for_mac() {
         mlx::ensure_for_packages()?;
-        return pack(&up::build()?, &out, url);
+        return pack(&up::build_release()?, &out, url);
     }
     darwin::ensure_target()?;
     mlx::ensure()?;

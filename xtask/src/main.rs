@@ -53,11 +53,11 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// Set everything up, build, fetch the default model, and start a cluster on this machine.
-    Up,
+    Up(up::BuildOptions),
     /// Set everything up, build, and show a small team at work on this machine: a laptop that gets hot, and two minis.
     Demo(demo::DemoOptions),
-    /// Set everything up and build the programs into `target/release`, for a machine that joins a cluster.
-    Build,
+    /// Set everything up and build the programs into `target/bin`, without starting them.
+    Build(up::BuildOptions),
     /// Build this platform's archive and packages into `target/dist`.
     Dist {
         /// Build for another platform instead, from Linux.
@@ -117,9 +117,9 @@ enum Command {
 fn main() -> ExitCode {
     let mut report = Report::default();
     let result = match Arguments::parse().command {
-        Command::Up => up::up(),
+        Command::Up(options) => up::up(&options),
         Command::Demo(options) => demo::demo(&options),
-        Command::Build => up::prepare().map(|programs| println!("pomona is in {}", programs.display())),
+        Command::Build(options) => up::build(&options).map(|pomona| println!("Built {}", pomona.display())),
         Command::Dist { target, url } => dist::dist(target, url.as_deref()),
         Command::Test { kind, since, sequence } => test::test(kind, since.as_deref(), &sequence, &mut report),
         Command::Verify(options) => mlx::ensure().and_then(|()| verify::verify(&options, &mut report)),

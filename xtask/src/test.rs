@@ -73,7 +73,7 @@ pub(crate) enum Kind {
     Crowd,
     /// Batch jobs at full size, while coordinators and nodes are killed.
     Batches,
-    /// Machines of each released version are updated under load.
+    /// Machines of the last release are updated under load.
     Update,
     /// mlx-lm, vllm-mlx and llama-server as engines; LiteLLM in front and behind.
     Servers,
@@ -321,7 +321,7 @@ fn cluster(built: &Built, report: &mut Report) -> anyhow::Result<()> {
 
 /// One scenario on the optimised programs.
 fn measure_product(name: &str, report: &mut Report) -> anyhow::Result<()> {
-    let programs = report.step("product", up::build)?;
+    let programs = report.step("product", up::build_release)?;
     run_scenarios(CI, &programs, &["--exact", name], report)
 }
 
@@ -340,7 +340,7 @@ fn run_scenarios(profile: &str, programs: &Path, names: &[&str], report: &mut Re
         .env("POMONA_TEST_GGUF", model::gguf()?)
         .env("POMONA_TEST_CLUSTER", "full");
     if names.is_empty() || names.contains(&"update") {
-        command.env("POMONA_TEST_RELEASED", std::env::join_paths(released::build()?)?);
+        command.env("POMONA_TEST_RELEASED", released::build()?);
     }
     run("cargo test", &mut command)?;
     report.forget();

@@ -43,6 +43,8 @@ impl DemoMachine {
         machine.ports.configure(&mut pomona, &machine.state());
         sensors::configure(&mut pomona, &machine.readings());
         pomona.env("POMONA_NODE_QUIC", "127.0.0.1:0").env("POMONA_ENGINE", engine);
+        // BLAS threads spin while they wait for each other, which stalls three engines on a busy host for many seconds.
+        pomona.env("OPENBLAS_NUM_THREADS", "1");
         // The launcher drops the caller's settings, but a machine whose GPU cannot compute needs this one.
         pomona.envs(std::env::var_os(DEVICE_VARIABLE).map(|device| (DEVICE_VARIABLE, device)));
         fs::write(machine.launcher(), launcher_script(&pomona))?;
@@ -68,7 +70,11 @@ impl DemoMachine {
     pub(super) fn set_watts(&self, watts: u32) -> anyhow::Result<()> {
         let is_laptop = self.name == LAPTOP;
         let chip = if is_laptop { sensors::LARGE_CHIP } else { MINI_CHIP };
-        let changes = json!({ "chip": chip, "has_battery": is_laptop, "power_watts": watts });
+        // The engines share this host, so each slows down when the others work. Unless its chip is warm, a laptop then
+        // counts as slow, and rightly sends its editor and agents away.
+        let thermal = if is_laptop { "fair" } else { "nominal" };
+        let changes =
+            json!({ "chip": chip, "has_battery": is_laptop, "thermal": thermal, "power_watts": watts });
         Ok(sensors::try_write(&self.readings(), &changes)?)
     }
 

@@ -12,6 +12,8 @@ use super::{Interrupt, POLL_INTERVAL, Workload};
 
 /// Bound of a step that takes seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+/// As long as a request may wait. A laptop whose first tokens miss their budget sheds work, however cool it is.
+const FIRST_TOKEN_BUDGET: &str = "interactive.ttft_ms=30000";
 const MINI_WATTS: u32 = 38;
 
 /// Fields are dropped in their order, so the nodes end before their coordinator.
@@ -48,6 +50,8 @@ impl Team {
         team.observe("the coordinator starts", interrupt, |team| {
             Ok(team.coordinator.json(&["status"]).ok())
         })?;
+
+        team.coordinator.output(&["slo", "set", FIRST_TOKEN_BUDGET])?;
 
         join(&mut team.laptop, &["--role", "laptop", "--operator", "demo"], &team.coordinator, model)?;
         for mini in &mut team.minis {

@@ -69,7 +69,7 @@ impl UsualTests<'_> {
 
         if self.is_full {
             // With the features that programs have by themselves, as people build them.
-            report.step("product", up::build)?;
+            report.step("product", up::build_release)?;
             super::install(&built, report)?;
         }
         Ok(())

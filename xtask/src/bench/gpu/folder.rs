@@ -34,7 +34,7 @@ pub(super) struct Folder {
 /// Packs programs, scripts and libraries. Weights and results of earlier runs stay.
 pub(super) fn pack() -> anyhow::Result<PathBuf> {
     mlx::ensure()?;
-    let programs = up::build()?;
+    let programs = up::build_release()?;
     let packages = python::install_alone_for("gpu", PYTHON)?;
     let folder = crate::target().join("bench/gpu");
     let _ = fs::remove_dir_all(folder.join("python"));
