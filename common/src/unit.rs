@@ -33,23 +33,28 @@ macro_rules! unit {
 
 unit!(
     /// Electrical power, averaged over the sampling period.
-    Watts(f32), " W"
+    Watts(f32),
+    " W"
 );
 unit!(
     /// An amount of memory or of data.
-    Bytes(u64), " B"
+    Bytes(u64),
+    " B"
 );
 unit!(
     /// A number of model tokens.
-    Tokens(u32), " tok"
+    Tokens(u32),
+    " tok"
 );
 unit!(
     /// A span of time.
-    Millis(f64), " ms"
+    Millis(f64),
+    " ms"
 );
 unit!(
     /// A share, 0 to 100.
-    Percent(f32), " %"
+    Percent(f32),
+    " %"
 );
 
 impl Bytes {

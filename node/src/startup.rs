@@ -394,7 +394,7 @@ fn discover(
         return None;
     }
     let own = Announcement { cluster, peer: PeerId::Node(id), port };
-    let own = Some(own).filter(|_| !config.node_quic.ip().is_loopback());
+    let own = (!config.node_quic.ip().is_loopback()).then_some(own);
     let sessions = coordinators.clone();
     let (coordinators, neighbours) = (coordinators.clone(), neighbours.clone());
     let found = move |sighting: Sighting| match sighting.peer {

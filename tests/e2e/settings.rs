@@ -17,7 +17,12 @@ fn serve_tls(machine: &Machine) -> [bool; 2] {
     let root = machine.pomona(&["tls", "root"]).1;
     let roots = RootCerts::new_with_certs(&[Certificate::from_pem(root.as_bytes()).unwrap()]);
     let agent: ureq::Agent = ureq::Agent::config_builder()
-        .tls_config(TlsConfig::builder().root_certs(roots).build())
+        .tls_config(
+            TlsConfig::builder()
+                .unversioned_rustls_crypto_provider(pomona_link::crypto_provider())
+                .root_certs(roots)
+                .build(),
+        )
         .timeout_global(Some(SOON))
         .proxy(None)
         .build()

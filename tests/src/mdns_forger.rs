@@ -23,7 +23,7 @@ pub fn run(cluster: &str, services_a_minute: u64) {
     let socket = UdpSocket::bind("0.0.0.0:5353").expect("the port of mDNS");
     let mut random = Random::new(7);
     let began = Instant::now();
-    for i in 0u64.. {
+    for i in 0..u64::MAX {
         let due = Duration::from_secs_f64(i as f64 * 60.0 / services_a_minute as f64);
         std::thread::sleep(due.saturating_sub(began.elapsed()));
         let packet = service(cluster, i, random.draw());

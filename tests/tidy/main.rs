@@ -6,7 +6,6 @@ mod comments;
 mod limits;
 mod manual;
 mod privileges;
-mod profiles;
 mod renames;
 mod settings;
 mod state_paths;

@@ -16,7 +16,7 @@ pub(crate) fn install(file: &str) -> anyhow::Result<PathBuf> {
         return Ok(folder);
     }
     if !exists("npm") {
-        bail!("npm is needed: apt-get install npm");
+        bail!("Node.js 26 with npm is needed: install it from https://nodejs.org");
     }
     let _ = std::fs::remove_dir_all(&folder);
     std::fs::create_dir_all(&folder)?;

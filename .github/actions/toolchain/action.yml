@@ -4,7 +4,7 @@ description: Installs what README asks of a machine that builds Pomona.
 inputs:
   rust:
     description: The toolchain to install; by default the oldest one that Pomona supports.
-    default: "1.95"
+    default: "1.100"
 
 runs:
   using: composite

@@ -3,7 +3,7 @@
 pub(crate) mod batches;
 mod connections;
 pub(crate) mod models;
-mod remote;
+pub(crate) mod remote;
 
 use std::fmt;
 use std::io::{self, BufRead};

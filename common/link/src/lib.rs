@@ -81,4 +81,5 @@ pub use reset::ResetKey;
 pub use role::Role;
 pub use send_probe::{SendError, any_port_toward, attached_networks, own_addresses, probe_send};
 pub use session::{FrameReceiver, FrameSender, Session};
+pub use tls::provider as crypto_provider;
 pub use token::JoinToken;

@@ -280,8 +280,9 @@ fn parse(pem: &str) -> Result<CertificateDer<'static>, LinkError> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(tls_error)
 }
 
+/// ring's algorithms for rustls.
 #[expect(deprecated, reason = "post-quantum key exchange would need aws-lc")]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

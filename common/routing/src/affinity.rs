@@ -55,9 +55,8 @@ impl PrefixHashes {
             Some(_) => &[],
             None => &request.prompt,
         };
-        let blocks = cached.chunks_exact(BLOCK_TOKENS);
-        let rest = blocks.remainder();
-        let hashes: Vec<u64> = blocks.map(&mut mark).collect();
+        let (blocks, rest) = cached.as_chunks::<BLOCK_TOKENS>();
+        let hashes: Vec<u64> = blocks.iter().map(|block| mark(block)).collect();
         let end = mark(rest);
         Self { hashes, end }
     }

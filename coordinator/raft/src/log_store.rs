@@ -118,7 +118,7 @@ impl LogStore {
     fn entries(&self, bounds: (Bound<u64>, Bound<u64>)) -> DbResult<Vec<Entry<TypeConfig>>> {
         let table = self.db.begin_read()?.open_table(LOG)?;
         let mut entries = Vec::new();
-        for item in table.range::<u64>(bounds)? {
+        for item in table.range(bounds)? {
             let (_, value) = item?;
             entries.push(decode(value.value())?);
         }
@@ -130,7 +130,7 @@ impl LogStore {
         let table = self.db.begin_read()?.open_table(LOG)?;
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for item in table.range::<u64>(start..end)? {
+        for item in table.range(start..end)? {
             let (_, value) = item?;
             entries.push(decode(value.value())?);
             bytes += value.value().len() as u64;

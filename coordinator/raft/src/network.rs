@@ -178,6 +178,7 @@ pub(crate) fn since(entry: &Entry<TypeConfig>) -> u8 {
 type RpcError<E> = RPCError<u64, EmptyNode, RaftError<u64, E>>;
 
 impl Peer {
+    #[expect(clippy::result_large_err, reason = "openraft's traits return this error")]
     async fn call<Q, A, E>(&self, kind: RpcKind, request: &Q) -> Result<A, RpcError<E>>
     where
         Q: Serialize,
@@ -190,6 +191,7 @@ impl Peer {
     }
 }
 
+#[expect(clippy::result_large_err, reason = "openraft's traits return this error")]
 async fn receive<A, E>(peer: u64, answer: &mut RpcFuture) -> Result<A, RpcError<E>>
 where
     A: DeserializeOwned,

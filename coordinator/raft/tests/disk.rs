@@ -72,7 +72,7 @@ impl Disk {
 
     fn take_room(&self, bytes: u64) -> Result<(), io::Error> {
         let taken =
-            self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(bytes));
+            self.room.try_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(bytes));
         taken.map_or_else(|_| Err(io::ErrorKind::StorageFull.into()), |_| Ok(()))
     }
 
@@ -82,19 +82,20 @@ impl Disk {
 }
 
 impl StorageBackend for Disk {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         Ok(self.content.lock().unwrap().len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         let content = self.content.lock().unwrap();
         let start = offset as usize;
-        let part = content.get(start..start + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let part =
+            content.get(start..start + out.len()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(part);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
         let grown = len.saturating_sub(self.content.lock().unwrap().len() as u64);
         self.take_room(grown)?;
         self.content.lock().unwrap().resize(len as usize, 0);
@@ -102,12 +103,12 @@ impl StorageBackend for Disk {
         Ok(())
     }
 
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
         self.note(Operation::Sync { disk: self.number });
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         self.take_room(data.len() as u64)?;
         let mut content = self.content.lock().unwrap();
         let start = offset as usize;

@@ -83,7 +83,10 @@ impl Agent {
             trusted_roots().iter().map(|root| Certificate::from_der(root).to_owned()).into();
         Self {
             proxies,
-            tls: TlsConfig::builder().root_certs(roots).build(),
+            tls: TlsConfig::builder()
+                .unversioned_rustls_crypto_provider(pomona_link::crypto_provider())
+                .root_certs(roots)
+                .build(),
             pools: RefCell::default(),
             detoured: RefCell::default(),
             refusals: RefCell::default(),

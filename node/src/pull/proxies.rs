@@ -25,6 +25,19 @@ impl fmt::Display for NamedProxy {
     }
 }
 
+/// Plain HTTP takes a tunnel too: otherwise a proxy's refusal would look like the server's.
+fn tunnelling(url: &str) -> Result<Proxy, ureq::Error> {
+    let parsed = Proxy::new(url)?;
+    let mut proxy = Proxy::builder(parsed.protocol()).host(parsed.host()).port(parsed.port());
+    if let Some(username) = parsed.username() {
+        proxy = proxy.username(username);
+    }
+    if let Some(password) = parsed.password() {
+        proxy = proxy.password(password);
+    }
+    proxy.force_tunnel(true).build()
+}
+
 #[derive(Debug)]
 pub(super) struct Proxies {
     https: Option<NamedProxy>,
@@ -44,7 +57,7 @@ impl Proxies {
         let mut invalid = Vec::new();
         let mut named = |names| {
             values(names).find_map(|(variable, value)| {
-                let proxy = Proxy::new(value.trim()).inspect_err(|_| invalid.push(variable));
+                let proxy = tunnelling(value.trim()).inspect_err(|_| invalid.push(variable));
                 proxy.ok().map(|proxy| NamedProxy { variable, proxy })
             })
         };

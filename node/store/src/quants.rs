@@ -164,7 +164,7 @@ pub(crate) fn floats(kind: GgufType, bytes: &[u8]) -> Vec<f32> {
         GgufType::BF16 => numbers.extend(halves.map(|x| bf16::from_le_bytes(*x).to_f32())),
         GgufType::MXFP4 | GgufType::MXFP4_InOrder => {
             let [packed, scales] = mxfp4_parts(kind, bytes);
-            for (pairs, scale) in packed.chunks_exact(GROUP / 2).zip(scales) {
+            for (pairs, scale) in packed.as_chunks::<{ GROUP / 2 }>().0.iter().zip(scales) {
                 let scale = (f32::from(scale) - 127.0).exp2();
                 for code in pairs.iter().flat_map(|pair| [pair & 15, pair >> 4]) {
                     let magnitude = scale * MAGNITUDES[usize::from(code & 7)];
@@ -203,7 +203,7 @@ fn groups(kind: GgufType, bytes: &[u8], mut take: impl FnMut(&Group)) {
             GgufType::Q4_K => with_scales(block, None, &block[16..], &mut take),
             GgufType::Q5_K => with_scales(block, Some(&block[16..48]), &block[48..], &mut take),
             GgufType::Q6_K => {
-                for values in six_bits(block).chunks_exact(GROUP) {
+                for values in six_bits(block).as_chunks::<GROUP>().0 {
                     take(&requantised(values));
                 }
             }

@@ -47,7 +47,6 @@ pub fn place(model: ModelName, policy: ModelPolicy) -> Command {
     Command::SetPolicy { model, policy }
 }
 
-#[expect(clippy::panic, reason = "the names are written here")]
 pub fn model(i: usize) -> ModelName {
     format!("m{i}").parse().unwrap_or_else(|error| panic!("{error}"))
 }

@@ -1,6 +1,5 @@
 //! Figures of simulated clusters, for `cargo xtask sim`.
 #![forbid(unsafe_code)]
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a tool for the terminal")]
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;

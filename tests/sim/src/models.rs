@@ -115,7 +115,6 @@ pub fn editor() -> ModelRecord {
     record("editor-1.5b", 870_000_000, 28_672, 32_768)
 }
 
-#[expect(clippy::panic, reason = "the names are written above")]
 fn record(name: &str, weight_bytes: u64, kv_bytes_per_token: u64, context: u32) -> ModelRecord {
     ModelRecord {
         name: name.parse::<ModelName>().unwrap_or_else(|error| panic!("{error}")),

@@ -26,7 +26,6 @@ pub fn models() -> [ModelRecord; 2] {
 
 /// A cluster of Macs with these roles and stores.
 pub fn world(seed: u64, macs: Vec<(MachineRole, Vec<ModelRecord>)>) -> World {
-    #[expect(clippy::expect_used, reason = "a test holds it")]
     let kinds = kinds(DATA).expect("the data file is as described");
     let roles: Vec<_> = macs.iter().map(|(role, _)| *role).collect();
 

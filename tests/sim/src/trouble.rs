@@ -76,7 +76,6 @@ pub fn ask(coordinator: u64, model: ModelName, class: Class, tokens: u32) -> Act
 pub fn world(seed: u64) -> World {
     let known = addresses(COORDINATORS);
     let stored = vec![record(0), record(1)];
-    #[expect(clippy::expect_used, reason = "a test holds it")]
     let kinds = kinds(DATA).expect("the data file is as described");
     let nodes = (0..NODES).map(|node| {
         let kind = match role(node) {

@@ -50,8 +50,8 @@ impl MachO {
                     file.libraries.push(text(command.string(LE, it.dylib.name)?))
                 }
                 LoadCommandVariant::Rpath(it) => file.run_paths.push(text(command.string(LE, it.path)?)),
-                LoadCommandVariant::BuildVersion(it) if it.platform.get(LE) == macho::PLATFORM_MACOS => {
-                    let version = it.minos.get(LE);
+                LoadCommandVariant::BuildVersion(it, _) if it.platform.get(LE) == macho::PLATFORM_MACOS => {
+                    let version = it.minos.get(LE).0;
                     file.min_macos = Some(MacOs(version >> 16, (version >> 8) & 0xff));
                 }
                 LoadCommandVariant::LinkeditData(it) if command.cmd() == macho::LC_CODE_SIGNATURE => {
@@ -65,11 +65,11 @@ impl MachO {
         }
         let symbols = symbols.context("it has no symbol table")?;
         for symbol in symbols.iter() {
-            if symbol.is_stab() || symbol.n_type() & macho::N_EXT == 0 {
+            if symbol.is_stab() || !symbol.n_type().is_ext() {
                 continue;
             }
             let name = text(symbol.name(LE, symbols.strings())?);
-            let index = usize::from(symbol.library_ordinal(LE)).checked_sub(1);
+            let index = usize::from(symbol.library_ordinal(LE).0).checked_sub(1);
             if !symbol.is_undefined() {
                 file.exports.insert(name);
             } else if let Some(library) = index.and_then(|index| file.libraries.get(index)) {
@@ -95,7 +95,7 @@ fn verify_signature(bytes: &[u8], offset: usize) -> Option<Signature> {
     let directory = (0..word(blob, 8)?)
         .map_while(|nth| blob.get(word(blob, 16 + 8 * nth)?..))
         .find(|part| word(part, 0) == Some(CODE_DIRECTORY) && part.get(37) == Some(&SHA256))?;
-    let hashes = directory.get(word(directory, 16)?..)?.chunks_exact(32);
+    let hashes = directory.get(word(directory, 16)?..)?.as_chunks::<32>().0.iter().map(<[u8; 32]>::as_slice);
     let mut hashes = hashes.take(word(directory, 28)?);
     if word(directory, 32)? != code.len() {
         return None;

@@ -18,7 +18,7 @@ fn parse(text: &str) -> Vec<(String, f64)> {
         let children: Option<f64> = lines[2].split_whitespace().map(seconds).sum();
         Some((lines[0].to_owned(), children?))
     };
-    lines.chunks_exact(3).filter_map(record).collect()
+    lines.as_chunks::<3>().0.iter().filter_map(|three| record(three)).collect()
 }
 
 /// Parses a time such as `1m2.50s`. bash writes the decimal mark of the user's locale.

@@ -21,7 +21,7 @@ impl Endpoint {
         };
         let roots = remote.cacert.as_deref().map_or_else(|| Ok(usual_roots()), roots)?;
         Ok(Some(Self {
-            agent: agent(TlsConfig::builder().root_certs(roots).build()),
+            agent: agent(trusting(roots)),
             base: format!("{origin}/v1"),
             key: std::env::var(API_KEY_VARIABLE).ok().filter(|key| !key.is_empty()),
             // Unlike this machine's node, it has no admin API here to ask.
@@ -52,6 +52,18 @@ impl Endpoint {
         };
         anyhow!("cannot reach {origin} ({cause}): {remedy}")
     }
+}
+
+/// TLS for a URL of any server.
+pub(crate) fn usual_tls() -> TlsConfig {
+    trusting(usual_roots())
+}
+
+fn trusting(roots: RootCerts) -> TlsConfig {
+    TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(pomona_link::crypto_provider())
+        .root_certs(roots)
+        .build()
 }
 
 fn usual_roots() -> RootCerts {

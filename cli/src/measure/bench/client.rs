@@ -15,6 +15,7 @@ use ureq::{Body, RequestBuilder};
 
 use super::prompt::{Prompt, Task};
 use crate::client::endpoint::chat_events;
+use crate::client::endpoint::remote::usual_tls;
 
 /// Time limit of requests that a server answers from memory.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -50,7 +51,10 @@ pub(super) struct Answer {
 
 impl Server {
     fn new(base: String, model: &str) -> Self {
-        let agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
+        let mut agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
+        if base.starts_with("https:") {
+            agent = agent.tls_config(usual_tls());
+        }
         Self {
             agent: agent.build().into(),
             base,

@@ -115,7 +115,7 @@ pub fn switchable<'m>(
     let planning = Planning::new(state, inventory, now_s);
     let switches_on = |site: &Site<'_>, model: &ModelName| {
         let mut request = Request::new(model.clone());
-        request.hints.origin = Some(site.id).filter(|_| !site.node.audience.is_team());
+        request.hints.origin = (!site.node.audience.is_team()).then_some(site.id);
         planning.want_of(Waiter { request: &request, ingress: Some(site.id) }).is_some_and(|want| {
             let evicts = || planning.room(site, &want).is_ok_and(|victims| !victims.is_empty());
             can_answer_from_store(site, &want) && planning.places(&want).next().is_none() && evicts()

@@ -154,7 +154,7 @@ impl<'a> Path<'a> {
     fn new(model: &ModelName, tokens: &'a [u32]) -> Self {
         let mut last = hash(0, model.as_str().bytes().map(u32::from));
         let mut chain = vec![last];
-        for block in tokens.chunks_exact(BLOCK_TOKENS as usize) {
+        for block in tokens.as_chunks::<{ BLOCK_TOKENS as usize }>().0 {
             last = hash(last, block.iter().copied());
             chain.push(last);
         }

@@ -29,7 +29,6 @@ pub struct Book {
     pub refused: usize,
 }
 
-#[expect(clippy::panic, reason = "the name is written here")]
 fn cloud() -> CloudName {
     "c".parse().unwrap_or_else(|error| panic!("{error}"))
 }

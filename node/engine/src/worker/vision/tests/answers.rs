@@ -84,7 +84,7 @@ fn an_image_is_encoded_once_for_a_conversation_and_again_for_another_salt() {
         answer.assert_equals(&Engine::seeing(name).answer_to(&second.request()), name);
         assert_eq!((answer.cached, engine.worker.vision.encoded_images), (first.end(), 2), "{name}");
 
-        let mut edited = second.clone();
+        let mut edited = second;
         edited.tokens[0] += 1;
         let answer = engine.answer_to(&edited.request());
         assert_eq!((answer.cached, engine.worker.vision.encoded_images), (0, 2), "{name}");
