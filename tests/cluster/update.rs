@@ -21,7 +21,8 @@ const CLIENTS: usize = 6;
 const TOKENS: u64 = 200;
 const ENGINE: &str = "echo:10";
 /// Packs the `pomona` of the folder $1 as the archive $0. The echo engine needs no `pomona-engine`.
-const PACK: &str = r#"mkdir -p pomona/bin pomona/libexec/pomona && cd pomona/libexec/pomona && cp "$1/pomona" . &&
+const PACK: &str = r#"mkdir -p pomona/bin pomona/libexec/pomona pomona/share && : >pomona/share/empty &&
+    cd pomona/libexec/pomona && cp "$1/pomona" . &&
     echo '#!/bin/sh' >pomona-engine && chmod +x pomona-engine && cd ../../.. &&
     ln -s ../libexec/pomona/pomona pomona/bin && tar -cf - pomona | gzip -1 >"$0" &&
     { sha256sum "$0" || shasum -a 256 "$0"; } >"$0.sha256""#;
