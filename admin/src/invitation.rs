@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::tools::{API_KEY_VARIABLE, ROOT_VARIABLE, Target, Tool, URL_VARIABLE, host_of};
+use crate::tools::{API_KEY_VARIABLE, ROOT_VARIABLE, Target, Tool, URL_VARIABLE, claude, host_of};
 use crate::{Access, Endpoint, Route, shell_word};
 
 /// The invitation for a key's holder, without the secret.
@@ -57,6 +57,7 @@ fn script(origins: &[&str], has_root: bool, target: Option<&Target>) -> Vec<Stri
     let mut lines = vec!["#!/bin/sh".to_owned()];
     // Before `set -a`, with which bash would export the function.
     lines.extend(has_root.then(roots_function).into_iter().flatten());
+    lines.extend(target.iter().flat_map(|_| claude::folder_function()));
     lines.extend([
         "set -a".to_owned(),
         format!("{API_KEY_VARIABLE}={PLACEHOLDER}"),
@@ -141,6 +142,8 @@ fn agent_case(tool: Tool, target: &Target, has_root: bool) -> Vec<String> {
     let advice = tool.resume_advice(&format!("{FOLDER}/run {program}"));
     lines.push(format!("  [ -t 2 ] && echo {} >&2", shell_word(&advice)));
     lines.push("  program=$1; shift".to_owned());
+    let own_folder = (tool == Tool::Claude).then(|| claude::folder_lines(&format!("{FOLDER}/claude")));
+    lines.extend(own_folder.into_iter().flatten().map(|line| format!("  {line}")));
     lines.extend(tool.argument_lines(target).iter().map(|line| format!("  {line}")));
     lines.push(format!("  exec \"$program\"{} \"$@\" ;;", invocation.shell_arguments()));
     lines

@@ -141,9 +141,7 @@ impl Tool {
     /// How to go on with a conversation later. `start` is the command that takes the agent's arguments.
     pub fn resume_advice(self, start: &str) -> String {
         let (arguments, without) = match self {
-            Self::Claude => {
-                ("--resume", "A plain `claude --resume` would send the conversation to Anthropic.")
-            }
+            Self::Claude => ("--resume", "A plain `claude --resume` does not find it."),
             Self::Codex => ("resume", "A plain `codex resume` cannot open it."),
             Self::OpenCode => ("--continue", "A plain `opencode --continue` does not know its model."),
         };

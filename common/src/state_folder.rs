@@ -75,6 +75,21 @@ impl StateFolder {
         self.root.join("config.toml")
     }
 
+    /// Records that `pomona listen --no-tls` has allowed plain HTTP on the network, at endpoints without a record of TLS.
+    pub fn plain_http_marker(&self) -> PathBuf {
+        self.root.join("plain-http")
+    }
+
+    /// The secret with which `pomona` shows an endpoint that it runs as this folder's owner.
+    pub fn owner_secret(&self) -> PathBuf {
+        self.root.join("owner.secret")
+    }
+
+    /// Claude Code's folder under `pomona launch`, with the conversations.
+    pub fn claude(&self) -> PathBuf {
+        self.root.join("claude")
+    }
+
     pub fn admin_socket(&self) -> PathBuf {
         self.root.join("admin.sock")
     }
@@ -151,6 +166,11 @@ impl StateFolder {
 
     pub fn coordinator_number(&self) -> PathBuf {
         self.authority().join("number")
+    }
+
+    /// Records that `pomona listen --http` has opened the coordinator's endpoint to the network.
+    pub fn open_endpoint_marker(&self) -> PathBuf {
+        self.authority().join("listen-http")
     }
 
     /// Records that the coordinator's endpoint serves TLS. It lies beside the marker of the open port, so that a backup

@@ -74,7 +74,7 @@ fn agents_start_with_this_machines_endpoint_and_a_chat_model() {
         assert!(tool != "claude" || got.contains("<unset>"), "{got}");
         assert!(errors.contains("usable context of 8192 tokens"), "{errors}");
     }
-    assert_eq!(fs::read_dir(tools.path()).unwrap().count(), 3, "the home folder is unchanged");
+    assert_eq!(fs::read_dir(tools.path()).unwrap().count(), 4, "the home folder gains only `.claude`");
 
     let (_, line, _) = launch(&machine, &["claude", "--print", "--", "it's $HOME"], "secret");
     assert!(!line.contains("secret"), "{line}");
@@ -109,4 +109,46 @@ fn a_laptop_without_a_model_says_that_its_cluster_is_away() {
 
     coordinator.kill();
     eventually("it names the coordinator", SOON, || errors().contains("coordinator"));
+}
+
+#[test]
+fn launched_claude_code_has_the_users_settings_and_its_own_conversations() {
+    let home = tempfile::tempdir().unwrap();
+    let file = |name: &str| home.path().join(name);
+    let stand_in = r#"#!/bin/sh
+cd "$CLAUDE_CONFIG_DIR" && cat CLAUDE.md .claude.json skills/one projects/p/*.jsonl
+for file in projects/p/old.jsonl projects/p/new.jsonl history.jsonl settings.json; do printf + >>$file; done"#;
+    for (name, text) in [
+        ("claude", stand_in),
+        (".claude/CLAUDE.md", "memory "),
+        (".claude.json", "servers "),
+        (".claude/skills/one", "skill "),
+        (".claude/history.jsonl", "typed"),
+        (".claude/projects/p/old.jsonl", "before"),
+    ] {
+        fs::create_dir_all(file(name).parent().unwrap()).unwrap();
+        fs::write(file(name), text).unwrap();
+    }
+    fs::set_permissions(file("claude"), fs::Permissions::from_mode(0o755)).unwrap();
+    let mut machine = Machine::empty();
+    machine.pull_model();
+    machine.start_up("echo");
+    eventually("the model answers", SOON, || {
+        post_to(machine.node, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200
+    });
+    let launch = |arguments: &[&str]| {
+        let mut command = machine.command(&[&["launch", "claude", "--"], arguments].concat());
+        command.env_remove("CLAUDE_CONFIG_DIR");
+        let (_, out, errors) = run(command, home.path(), "");
+        assert!(!out.is_empty(), "{errors}");
+        out
+    };
+
+    assert_eq!(launch(&[]), "memory servers skill before");
+    fs::write(file(".claude/projects/p/usual.jsonl"), " later").unwrap();
+    assert_eq!(launch(&["--resume", "usual"]), "memory servers skill +before+ later");
+
+    let users = ["projects/p/old.jsonl", "projects/p/new.jsonl", "history.jsonl", "settings.json"]
+        .map(|name| fs::read_to_string(file(".claude").join(name)).unwrap_or_default());
+    assert_eq!(users, ["before", "", "typed", "++"]);
 }

@@ -106,7 +106,7 @@ fn without_a_root_the_usual_ones_stay() {
     let (home, _) = pasted("http://10.0.0.2:7711", None);
     for command in ["env", "claude", "codex"] {
         let got = shell(&home, &format!("~/pomona-team/run {command}"));
-        assert!(!got.contains("_CA") && !got.contains("SSL_"), "{got}");
+        assert!(!got.replace("_CACHE", "").contains("_CA") && !got.contains("SSL_"), "{got}");
     }
 }
 

@@ -15,6 +15,14 @@ const KEY_VARIABLE: &str = "ANTHROPIC_AUTH_TOKEN";
 const SOCKET_VARIABLE: &str = "ANTHROPIC_UNIX_SOCKET";
 /// Only its last occurrence counts.
 pub const SETTINGS_FLAG: &str = "--settings";
+/// Names the folder with Claude Code's settings and conversations.
+pub const FOLDER_VARIABLE: &str = "CLAUDE_CONFIG_DIR";
+/// Names the folder whose logins count, such as those of MCP servers. Empty stands for the usual one.
+pub const LOGINS_VARIABLE: &str = "CLAUDE_SECURESTORAGE_CONFIG_DIR";
+/// Claude Code records the paths of installed plugins in the user's files, so they must not lead through our folder.
+pub const PLUGINS_VARIABLE: &str = "CLAUDE_CODE_PLUGIN_CACHE_DIR";
+/// Defines the shell function `claude_folder FOLDER ARGUMENTS`, which `launch` and invitations share.
+pub const FOLDER_SCRIPT: &str = include_str!("claude_folder.sh");
 const RECIPE_FILE: &str = "~/.claude/pomona.json";
 
 /// Claude Code asks for these by task; each would otherwise name one of Anthropic's models.
@@ -92,6 +100,20 @@ pub fn with_users_settings(target: &Target, mut users: Value, folder: &str) -> V
         rules.extend(missing);
     }
     merged
+}
+
+/// The lines that define `claude_folder`.
+pub(crate) fn folder_function() -> impl Iterator<Item = String> {
+    FOLDER_SCRIPT.lines().filter(|line| !line.trim_start().starts_with('#')).map(str::to_owned)
+}
+
+/// The lines that give Claude Code a folder of its own, in a script that exports its variables.
+pub(crate) fn folder_lines(folder: &str) -> [String; 3] {
+    [
+        format!("claude_folder {folder} \"$@\" || exit"),
+        format!("{PLUGINS_VARIABLE}=${{{PLUGINS_VARIABLE}:-${{{FOLDER_VARIABLE}:-$HOME/.claude}}/plugins}}"),
+        format!("{LOGINS_VARIABLE}=${{{LOGINS_VARIABLE}-${FOLDER_VARIABLE}}} {FOLDER_VARIABLE}={folder}"),
+    ]
 }
 
 /// A script cannot merge JSON, so beside a user's own settings it passes on those of Pomona that are variables.

@@ -63,6 +63,7 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
             local_settings::prepare_opencode(command(program, &invocation), &mut invocation)?;
         }
         (Tool::Claude, _) => {
+            local_settings::separate_claude(config, &arguments, &mut invocation)?;
             local_settings::prepare_claude(config, &target, &mut arguments, &mut invocation)?
         }
         (_, None) => {}
@@ -95,7 +96,7 @@ fn announce(options: &Launch, target: &Target, endpoint: &Endpoint) {
         tool.title()
     ));
 
-    // The agent's own last line names a command that lacks Pomona's settings.
+    // The agent's own last line names a command that lacks Pomona's settings and folder.
     if std::io::stderr().is_terminal() {
         let mut start = format!("pomona launch {}", tool.program());
         if endpoint.is_remote() {

@@ -46,6 +46,35 @@ pub(super) fn prepare_codex(
     Ok(())
 }
 
+/// Gives Claude Code a folder with the user's settings and its own conversations.
+pub(super) fn separate_claude(
+    config: &Config,
+    arguments: &[String],
+    invocation: &mut Invocation,
+) -> anyhow::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&config.state)?;
+    let folder = std::path::absolute(config.state_folder().claude())?;
+    let script = format!("{}\nclaude_folder \"$@\"", claude::FOLDER_SCRIPT);
+    let mut shell = Command::new("/bin/sh");
+    let output = shell.args(["-c", &script, "sh"]).arg(&folder).args(arguments).output()?;
+    ensure!(
+        output.status.success(),
+        "cannot prepare {} for Claude Code: {}",
+        folder.display(),
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+
+    if let Ok(plugins) = fs::read_link(folder.join("plugins"))
+        && std::env::var_os(claude::PLUGINS_VARIABLE).is_none()
+    {
+        invocation.variables.insert(claude::PLUGINS_VARIABLE, plugins.to_string_lossy().into_owned());
+    }
+    let logins = std::env::var(claude::LOGINS_VARIABLE).or_else(|_| std::env::var(claude::FOLDER_VARIABLE));
+    invocation.variables.insert(claude::LOGINS_VARIABLE, logins.unwrap_or_default());
+    invocation.variables.insert(claude::FOLDER_VARIABLE, folder.to_string_lossy().into_owned());
+    Ok(())
+}
+
 /// Moves a `--settings` among the user's `arguments` into Pomona's, which it would otherwise replace.
 pub(super) fn prepare_claude(
     config: &Config,
