@@ -4,6 +4,7 @@ pub mod clocks;
 pub mod cluster;
 pub mod endings;
 pub mod machines;
+mod plain_http;
 pub mod replicas;
 #[cfg(test)]
 mod tests;
@@ -95,6 +96,7 @@ impl Attention {
         let certificate = facts.certificate_expires_s.and_then(|at_s| machines::of_certificate(at_s, now_s));
         items.extend(about(Topic::Ticket, open.map(|ticket| machines::of_ticket(ticket, status))));
         items.extend(about(Topic::Certificate, certificate));
+        items.extend(about(Topic::PlainHttp, plain_http::endpoints(status)));
         items.extend(about(Topic::Versions, cluster::mixed_versions(status)));
         items.extend(about(Topic::Expiry, endings::items(facts.endings, now_s)));
 

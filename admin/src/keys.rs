@@ -8,6 +8,7 @@ use pomona_common::{Class, KeyId, MachineRole, ModelName};
 use serde::{Deserialize, Serialize};
 
 use crate::batches::Removal;
+use crate::withdrawal::Withdrawal;
 use crate::{Access, Endpoint, Route};
 
 /// The keys with their terms and use, without secrets.
@@ -15,12 +16,13 @@ pub const LIST: Endpoint<(), Vec<Key>> = Endpoint::get("/admin/v1/keys", Access:
 /// Creates a key, and returns its secret once.
 pub const CREATE: Endpoint<NewKey, CreatedKey> = Endpoint::post("/admin/v1/keys", Access::Operator);
 /// Changes a key's scope, limits and end.
-pub const CHANGE: Endpoint<TermsChange, ChangedKey, 1> =
+pub const CHANGE: Endpoint<TermsChange, Withdrawal<ChangedKey>, 1> =
     Endpoint::patch("/admin/v1/keys/{key}", Access::Operator);
 /// Revokes a key.
-pub const REVOKE: Endpoint<(), Removal, 1> = Endpoint::delete("/admin/v1/keys/{key}", Access::Operator);
+pub const REVOKE: Endpoint<(), Withdrawal<Removal>, 1> =
+    Endpoint::delete("/admin/v1/keys/{key}", Access::Operator);
 /// Gives a key a new secret, and returns it once.
-pub const ROTATE: Endpoint<Rotation, RotatedKey, 1> =
+pub const ROTATE: Endpoint<Rotation, Withdrawal<RotatedKey>, 1> =
     Endpoint::post("/admin/v1/keys/{key}/rotation", Access::Operator);
 
 pub(crate) const ROUTES: &[Route] = &[LIST.route, CREATE.route, CHANGE.route, REVOKE.route, ROTATE.route];

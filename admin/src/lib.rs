@@ -36,6 +36,7 @@ pub mod tools;
 pub mod truncation;
 pub mod usage;
 pub mod versioned;
+pub mod withdrawal;
 
 mod client;
 mod endpoint;

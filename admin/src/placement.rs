@@ -7,6 +7,7 @@ use std::fmt;
 use pomona_common::{MachineRole, ModelName, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::withdrawal::Withdrawal;
 use crate::{Access, Changed, Endpoint, Route};
 pub use policy::{KeepSetting, Policy, PolicyChange, ReplicasSetting};
 
@@ -21,7 +22,7 @@ pub const EXPLAIN: Endpoint<(), Explanation, 1> =
 pub const CHANGE_POLICY: Endpoint<PolicyChange, Changed, 1> =
     Endpoint::patch("/admin/v1/models/{*name}", Access::Operator);
 /// Keeps a model off clouds and rented machines, or ends that.
-pub const SET_PRIVATE: Endpoint<Privacy, Changed, 1> =
+pub const SET_PRIVATE: Endpoint<Privacy, Withdrawal<Changed>, 1> =
     Endpoint::put("/admin/v1/private/{*model}", Access::Operator);
 /// Cordons, drains or opens a node.
 pub const SET_AVAILABILITY: Endpoint<AvailabilityChange, Changed, 1> =

@@ -33,6 +33,7 @@ pub enum Topic {
     Selftest,
     Network,
     Certificate,
+    PlainHttp,
     Versions,
     JobStorage,
     Expiry,

@@ -70,9 +70,9 @@ pub struct Status {
     /// The folder of the answering coordinator's ledger, while that is full.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub full_ledger: Option<String>,
-    /// The same folder, from 80 % of the ledger's limit until it is full.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub filling_ledger: Option<String>,
+    /// Models that a connected rented Mac does not get, because they are not public.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unpublished: Vec<ModelName>,
     /// For operators, while requests are refused for lack of slots.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_caller: Option<BusiestCaller>,
@@ -215,6 +215,9 @@ pub struct NodeStatus {
     pub folder_problem: Option<FolderProblem>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selftest_problem: Option<SelftestProblem>,
+    /// The port of its endpoint, while that serves plain HTTP to the network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plain_http_port: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub illness: Option<Symptom>,
     /// The limits that it keeps for some time after failures of its GPU.
@@ -309,7 +312,7 @@ impl Status {
             attention,
             removed_but_running: BTreeMap::new(),
             full_ledger: None,
-            filling_ledger: None,
+            unpublished: Vec::new(),
             busiest_caller: None,
             nodes_ahead: Vec::new(),
         }
@@ -358,6 +361,7 @@ impl NodeStatus {
             dormant: Vec::new(),
             folder_problem: None,
             selftest_problem: None,
+            plain_http_port: None,
             illness: None,
             gpu_limits: GpuLimits::default(),
             gates: Vec::new(),

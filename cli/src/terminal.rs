@@ -7,3 +7,4 @@ pub(crate) mod prompt;
 pub(crate) mod pull_bars;
 pub(crate) mod screen;
 pub(crate) mod tables;
+pub(crate) mod unconfirmed;

@@ -375,7 +375,7 @@ mod tests {
         assert_eq!([files.scheme(lan), files.scheme(files.node_http)], ["https", "http"]);
         let issued = "[tls]\nissuer = \"cluster\"";
         assert_eq!(load(issued, &[])?.tls.source(), Some(TlsSource::Cluster));
-        assert_eq!(load(issued, &[("POMONA_TLS_ISSUER", "none")])?.scheme(lan), "http");
+        assert_eq!(load(issued, &[("POMONA_TLS_ISSUER", "none")])?.tls.source(), None);
         for (section, advice) in [
             ("key = '/a.key'", "both or neither"),
             ("certificate = 'a.crt'\nkey = '/a.key'", "absolute"),

@@ -34,7 +34,9 @@ impl HttpEndpoint {
 /// The TLS that an endpoint keeps when the configuration has none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TlsRecord {
-    /// The cluster's certificate, by `pomona listen --http --tls`.
+    /// The cluster's certificate, because the endpoint is on the network. It is not stored.
+    Default,
+    /// The cluster's certificate, by `pomona listen --http`.
     Chosen,
     /// The cluster's certificate, by an earlier configuration.
     Cluster,
@@ -51,7 +53,7 @@ impl TlsRecord {
 
     fn source(&self) -> TlsSource<'_> {
         match self {
-            Self::Chosen | Self::Cluster => TlsSource::Cluster,
+            Self::Default | Self::Chosen | Self::Cluster => TlsSource::Cluster,
             Self::Files { certificate, key } => TlsSource::Files { certificate, key },
         }
     }

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use pomona_common::durable;
@@ -11,11 +12,26 @@ use crate::Config;
 use crate::tls::{HttpEndpoint, TlsConfig, TlsRecord, TlsSource};
 
 impl Config {
-    /// Reads the records of both endpoints.
+    /// Reads the records of both endpoints. One on the network serves TLS without a record too, unless plain HTTP was
+    /// chosen.
     pub fn recall_tls(&mut self) {
-        let read = |endpoint| Some((endpoint, read(&self.tls_record_path(endpoint))?));
-        let records = HttpEndpoint::ALL.into_iter().filter_map(read).collect();
-        self.tls.records = records;
+        let record = |endpoint| {
+            let default = || self.has_tls_by_default(endpoint).then_some(TlsRecord::Default);
+            Some((endpoint, read(&self.tls_record_path(endpoint)).or_else(default)?))
+        };
+        self.tls.records = HttpEndpoint::ALL.into_iter().filter_map(record).collect();
+    }
+
+    fn has_tls_by_default(&self, endpoint: HttpEndpoint) -> bool {
+        let state = self.state_folder();
+        let is_open = match endpoint {
+            // `pomona listen` records TLS before it opens the port, so its marker alone means plain HTTP.
+            HttpEndpoint::Coordinator => {
+                !self.coordinator_http.ip().is_loopback() && !state.open_endpoint_marker().exists()
+            }
+            HttpEndpoint::Node => !self.node_http.ip().is_loopback(),
+        };
+        is_open && !state.plain_http_marker().exists()
     }
 
     /// Records the configured TLS of an endpoint that starts.
@@ -48,7 +64,14 @@ impl Config {
                 _ => TlsRecord::Chosen,
             };
             write(&self.tls_record_path(HttpEndpoint::Coordinator), &record)?;
+            // A node's endpoint that is open has clients, which this command must not cut off.
+            let marker = self.state_folder().plain_http_marker();
+            if self.node_http.ip().is_loopback() && marker.exists() {
+                fs::remove_file(marker)?;
+            }
         } else {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.state)?;
+            durable::write(&self.state_folder().plain_http_marker(), "")?;
             for path in HttpEndpoint::ALL.map(|endpoint| self.tls_record_path(endpoint)) {
                 if path.exists() {
                     fs::remove_file(path)?;
@@ -66,7 +89,7 @@ impl Config {
             return None;
         }
         let (certificate, setting) = match self.tls.records.get(&endpoint)? {
-            TlsRecord::Chosen => return None,
+            TlsRecord::Default | TlsRecord::Chosen => return None,
             TlsRecord::Cluster => ("the cluster's certificate".to_owned(), "tls.issuer cluster"),
             TlsRecord::Files { certificate, .. } => {
                 (certificate.display().to_string(), "tls.certificate FILE tls.key FILE")
@@ -107,7 +130,7 @@ fn read(path: &Path) -> Option<TlsRecord> {
 
 fn write(path: &Path, record: &TlsRecord) -> io::Result<()> {
     let words = match record {
-        TlsRecord::Chosen => serde_json::json!(["chosen"]),
+        TlsRecord::Default | TlsRecord::Chosen => serde_json::json!(["chosen"]),
         TlsRecord::Cluster => serde_json::json!(["cluster"]),
         TlsRecord::Files { certificate, key } => {
             serde_json::json!(["files", certificate.to_string_lossy(), key.to_string_lossy()])
@@ -169,6 +192,28 @@ mod tests {
         own.choose_tls(true).unwrap();
         let config = load(state.path(), "");
         assert_eq!(config.tls.source_of(Coordinator), own.tls.configured());
+    }
+
+    #[test]
+    fn an_endpoint_on_the_network_serves_tls_until_plain_http_is_chosen() {
+        const OPEN: &str = "[http]\ncoordinator = '0.0.0.0:7711'\nnode = '10.0.0.1:7710'";
+        let state = tempfile::tempdir().unwrap();
+        let has_tls =
+            |file| [Coordinator, Node].map(|one| load(state.path(), file).tls.source_of(one).is_some());
+
+        assert_eq!([has_tls(""), has_tls(OPEN)], [[false; 2], [true; 2]]);
+        assert_eq!(load(state.path(), OPEN).tls_notice(Node), None);
+
+        // As `pomona listen --http` of 0.10.0 has left it.
+        fs::write(load(state.path(), "").state_folder().open_endpoint_marker(), "").unwrap();
+        assert_eq!(has_tls(OPEN), [false, true]);
+
+        load(state.path(), "").choose_tls(false).unwrap();
+        assert_eq!(has_tls(OPEN), [false; 2]);
+        load(state.path(), OPEN).choose_tls(true).unwrap();
+        assert_eq!(has_tls(OPEN), [true, false]);
+        load(state.path(), "").choose_tls(true).unwrap();
+        assert_eq!(has_tls(OPEN), [true; 2]);
     }
 
     #[test]

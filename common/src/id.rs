@@ -115,11 +115,20 @@ id128!(
 impl KeyId {
     /// Salt of the KV cache for requests with this key. Never 0, which is that of requests without a key.
     pub fn cache_salt(self) -> u64 {
-        ((self.0 >> 64) as u64 ^ self.0 as u64).max(1)
+        salt_of(self.0)
     }
 }
 
+fn salt_of(id: u128) -> u64 {
+    ((id >> 64) as u64 ^ id as u64).max(1)
+}
+
 impl NodeId {
+    /// Tells the cache of this machine's clients without a key from other machines'. Never 0.
+    pub fn cache_salt(self) -> u64 {
+        salt_of(self.0)
+    }
+
     /// The first eight digits: enough for a table a person reads.
     pub fn short(self) -> String {
         format!("{:08x}", self.bits() >> 96)

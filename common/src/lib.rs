@@ -64,6 +64,7 @@ pub use protocol::generation::{
 };
 pub use protocol::join::{KeyPrint, NodeRefusal, REVOKED, TokenVerifier};
 pub use recently_used::RecentlyUsed;
+pub use request::cache_scope::CacheScope;
 pub use request::encoding::{EncoderInput, Encoding, Vectors};
 pub use request::text_request::{TextPart, TextPrompt, TextRequest, Usage};
 pub use request::{Hints, Request, Seek, Task};

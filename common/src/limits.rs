@@ -170,6 +170,10 @@ pub const JOIN_FRAME_BYTES: usize = 16 * 1024;
 pub const JOINS: usize = 16;
 /// API keys of a cluster.
 pub const KEYS: usize = 4096;
+/// Far more commits than a cluster makes in the second that is at least between two epochs.
+pub const POSITIONS_PER_EPOCH: u64 = 1 << 30;
+/// Weights that the cluster remembers as not public: several versions of each model.
+pub const UNPUBLISHED_WEIGHTS: usize = 4 * MODELS;
 /// Models that an API key names, for its scope and for limits of their own.
 pub const KEY_MODELS: usize = 16;
 /// Entries of one usage batch: at most 48 KiB of a command's 64 KiB.

@@ -18,6 +18,7 @@ pub mod node_facts;
 pub mod prefill;
 pub mod renew;
 pub mod request_outcome;
+pub mod revived_keys;
 pub mod selftest_problem;
 pub mod stall;
 pub mod stall_cause;

@@ -4,6 +4,7 @@
 //! faster or cheaper, and a peer that does not know it skips it. Every other field is a *need*: a peer that does not
 //! know it refuses the request, so an optional one is sent only when it is set.
 
+pub mod cache_scope;
 pub mod context_fit;
 pub mod encoding;
 mod packed;
@@ -22,6 +23,7 @@ use crate::policy::callers::{CallerId, QueueClaim};
 use crate::policy::class::{Class, ClassReason};
 use crate::policy::role::Pools;
 use crate::policy::sampling::Sampling;
+use crate::request::cache_scope::CacheScope;
 use crate::request::encoding::Encoding;
 use crate::request::stage::{MAX_STAGES, Stage};
 use crate::request::text_request::TextRequest;
@@ -63,7 +65,7 @@ pub struct Request {
     /// Grammar that constrains the answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grammar: Option<Arc<str>>,
-    /// Only prompts with the same salt share a KV prefix, so that timing reveals no other caller's prompts.
+    /// Stands for the API key; 0 without one. Caches go by [`Self::cache_scope`].
     pub cache_salt: u64,
     /// Kinds of machine that may answer.
     pub pools: Pools,
@@ -169,6 +171,12 @@ pub struct Hints {
     /// The node on the client's machine. Without it, a node that does not share takes the request for another person's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<NodeId>,
+    /// For a client elsewhere: the node on the machine whose endpoint it called.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<NodeId>,
+    /// Set by a laptop for its engine, which then saves none of another person's KV.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stays_off_disk: bool,
     /// Set by a node for its engine, which then sends `GenerationEvent::Prefill`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub wants_prefill_progress: bool,
@@ -274,6 +282,16 @@ impl Request {
 
     pub fn caller(&self) -> CallerId {
         CallerId::new(self.cache_salt, self.hints.origin)
+    }
+
+    /// Only prompts of one scope share a KV prefix, so that no answer reveals another caller's prompts.
+    pub fn cache_scope(&self) -> CacheScope {
+        CacheScope::of(self.caller())
+    }
+
+    /// Whether the client called an endpoint on this node's machine.
+    pub fn came_to(&self, node: NodeId) -> bool {
+        self.hints.origin.or(self.hints.ingress) == Some(node)
     }
 
     pub fn queue_claim(&self) -> QueueClaim {

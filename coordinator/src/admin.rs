@@ -38,6 +38,7 @@ mod updates;
 mod usage;
 mod usage_copy;
 mod versioned;
+mod withdrawal;
 
 use std::fmt::Display;
 use std::io;
@@ -158,6 +159,7 @@ async fn write(caller: &AdminCaller, command: Command) -> Result<Changed, AdminE
     require_member(caller)?;
 
     let replica = &caller.backend.replica;
+    crate::membership::epoch::await_beginning(replica).await;
     let state = replica.known();
     let command = caller.origin.permit(&state, command)?;
     let record = audit::record_of(&state, &command, &caller.by);

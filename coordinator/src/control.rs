@@ -24,11 +24,13 @@ use self::sent_state::SentState;
 use crate::coordinators::peers::Peers;
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::membership::certificate::{certify, trust_again};
+use crate::membership::epoch;
 use crate::membership::unknown_node;
 use crate::nodes::connected::{Connected, Hello};
 use crate::nodes::fetch_orders;
 use crate::nodes::rented::{is_rented, private_copies};
 use crate::nodes::sessions::refusal;
+use crate::nodes::unpublished::remember_marks;
 
 /// Time limit for a node's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -132,7 +134,7 @@ async fn exchange_messages(
         requests.spawn(private_copies::delete(replica.clone(), sessions, connected.clone()));
     }
     tracing::info!(node = %id, name = connected.name, "node connected");
-    let mut sent = SentState::default();
+    let mut sent = SentState::new(epoch::of_backup(&backend.replica));
     let handler = Arc::new(Requests::new(id, backend.clone()));
     if replica.known().late.contains(&id) {
         requests.spawn(trust_again(replica.clone(), id));
@@ -274,7 +276,11 @@ fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, m
         }
         NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
         NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
-        NodeMessage::Facts(facts) => connected.set_facts(*facts),
+        NodeMessage::Facts(facts) => {
+            connected.set_facts(*facts);
+            let facts = connected.snapshot().facts.clone();
+            remember_marks(&backend.replica.known(), sessions, id, &facts);
+        }
         NodeMessage::Progress(progress) => connected.snapshot_mut().set_progress(progress),
         NodeMessage::KillCauses(causes) => connected.snapshot_mut().set_kill_causes(causes),
         NodeMessage::Configured(knobs) => connected.snapshot_mut().configured = Some(*knobs),

@@ -113,6 +113,7 @@ impl Dispatcher {
         request: Request,
         text: Result<&TextRequest, &'static str>,
     ) -> Result<GenerationStream, Failure> {
+        let request = self.with_editors_pools(request);
         let list = self.replica.known().fallback(request.class).into_owned();
         let clouds = text.map(|ask| || self.clouds.answer(&list, ask));
         self.waiting.generate(self, &request, &list, clouds).await
@@ -123,6 +124,7 @@ impl Dispatcher {
         if let Task::Copy { source } = request.task {
             return self.accept_copy(request, source);
         }
+        let request = self.with_editors_pools(request);
         let stream = pomona_dispatch::generate(self, &request).await?;
         // A node hands over an answer that began at its own endpoint.
         if is_handover(&request)
@@ -132,6 +134,16 @@ impl Dispatcher {
             self.moved(&request, from, to);
         }
         Ok(stream)
+    }
+
+    fn with_editors_pools(&self, mut request: Request) -> Request {
+        let stores_model = |own: &NodeId| {
+            self.sessions.get(*own).is_some_and(|node| node.snapshot().stored_as(&request.model).is_some())
+        };
+        if let Some(own) = request.hints.origin.filter(|_| request.is_editors()).filter(stores_model) {
+            request.pools = self.replica.known().pools_of_local_editor(&request, own);
+        }
+        request
     }
 
     /// Waits until a node is connected that is planned to have the request's model. Demand for an unplanned model is

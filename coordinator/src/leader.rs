@@ -2,6 +2,7 @@
 //! gates, shed load, plan.
 
 mod due_role;
+mod revived_keys;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ use crate::nodes::inventory::{Usage, inventory, signals};
 use crate::nodes::model_updates;
 use crate::nodes::rented::is_rented;
 use crate::nodes::sessions::Sessions;
+use crate::nodes::unpublished;
 
 /// Interval between rounds. A change starts one at once.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -117,6 +119,12 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
             let command = Command::RecordKills { node: *id, instance, total, now_s };
             commit(replica, command).await?;
         }
+    }
+    revived_keys::withdraw(replica, sessions).await?;
+    for command in unpublished::due_marks(&replica.known(), sessions) {
+        // Refused in every round until all coordinators can read it, which must neither stop planning nor fill the log.
+        let outcome = replica.write(command).await;
+        tracing::debug!(?outcome, "marking weights as not public");
     }
     let due = pomona_decide::lease::due(&replica.known(), settled_s());
     for command in due {

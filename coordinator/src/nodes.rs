@@ -13,4 +13,5 @@ pub(crate) mod rented;
 pub(crate) mod sessions;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod unpublished;
 mod wanted_copies;

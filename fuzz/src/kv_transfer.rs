@@ -6,6 +6,7 @@ const LIMIT: usize = 1024;
 
 fn request() -> Request {
     Request {
+        machine: 0,
         weights: "weights".to_owned(),
         layout: "layout".to_owned(),
         other_layout: Some("other".to_owned()),

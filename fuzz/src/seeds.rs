@@ -54,6 +54,7 @@ pub fn of(target: &str) -> Vec<(String, Vec<u8>)> {
             length_prefixed(&Command::SkipCoordinatorNumbers { last: 1000 }),
             length_prefixed(&Command::CapUses { now_s: 100 }),
             length_prefixed(&Command::ProlongKey { id: KeyId::from_bits(3), terms: Box::default(), expires_s: 900 }),
+            length_prefixed(&Command::MarkUnpublished("ab12".into())),
         ]),
         "cloud_events" => texts(&[
             "\u{5}: hello\n\ndata: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\ndata: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}],\"usage\":{\"prompt_tokens\":1,\"completion_tokens\":1}}\n\ndata: [DONE]\n\n",

@@ -32,6 +32,7 @@ use std::{fs, io};
 use pomona_common::model_versions::{ModelVersion, newest_distinct};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::engine::CANNOT_LOAD;
+use pomona_common::protocol::hub_origin::HubOrigin;
 use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_store::gguf::Gguf;
 use pomona_store::text::tokenizer_subfiles;
@@ -54,7 +55,7 @@ pub use self::source::HubSource;
 use self::staging::{Staging, check_disk, check_volume, is_resumable};
 pub use self::template::template_warning;
 pub use self::wheel::{Index, Wheel};
-use crate::store::{NameCollision, check_name, next_folder, record, unpack_folder};
+use crate::store::{NameCollision, check_name, hub_origin, next_folder, record, unpack_folder};
 
 const COPY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Begins [`PullError::Unreachable`] in every version.
@@ -292,7 +293,7 @@ impl Puller {
             import::import_gguf(file, &staging.path)?;
             normalize_encoder(&staging.path, &Provenance::of_path(file, name.as_str()))?;
             modelfile.write_into(&staging.path)?;
-            self.settle(name, staging, None, progress)
+            self.settle((name, &self.origin_of(name, file)), staging, None, progress)
         })
     }
 
@@ -334,7 +335,7 @@ impl Puller {
                 copied += copy_with_progress(from, &to, &mut show).map_err(io_error(&to))?;
             }
             normalize_encoder(&staging.path, &Provenance::of_path(folder, name.as_str()))?;
-            self.settle(name, staging, None, progress)
+            self.settle((name, &self.origin_of(name, folder)), staging, None, progress)
         })
     }
 
@@ -367,14 +368,21 @@ impl Puller {
         }
     }
 
+    /// Files from a path are not known to be public. A wheel's are, as its package index publishes it.
+    fn origin_of(&self, name: &ModelName, path: &Path) -> HubOrigin {
+        let is_of_wheel = path.starts_with(unpack_folder(&self.models, name));
+        if is_of_wheel { HubOrigin::default() } else { HubOrigin::unpublished() }
+    }
+
     /// Checks what was put together, computes its digests and moves it to its name.
     fn settle(
         &self,
-        name: &ModelName,
+        (name, origin): (&ModelName, &HubOrigin),
         staging: &Staging,
         cancel: Option<&CancellationToken>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
+        hub_origin::write(&staging.path, origin).map_err(io_error(&staging.path))?;
         let folder = self.check(&staging.path)?;
         let total = folder.disk_bytes();
         let pulled =
@@ -524,7 +532,7 @@ mod tests {
             }
             let tokenizer = r#"{"model":{"type":"BPE","vocab":{},"merges":[]}}"#;
             fs::write(staging.path.join("tokenizer.json"), tokenizer).unwrap();
-            puller.settle(&name, staging, Some(&cancel), &mut |_| cancel.cancel())
+            puller.settle((&name, &HubOrigin::default()), staging, Some(&cancel), &mut |_| cancel.cancel())
         });
         assert!(matches!(outcome, Err(PullError::Cancelled)), "{outcome:?}");
         assert_eq!(fs::read_dir(models.path()).unwrap().count(), 0);

@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use pomona_common::model_versions::ModelVersions;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::{KnobSet, ModelName, ModelRecord, NodeId, StoreKey};
 use pomona_keys::KeyCache;
@@ -69,6 +70,8 @@ pub(crate) struct SessionContext {
     /// Nodes of the cluster, as coordinators say.
     pub(crate) members: watch::Sender<Arc<BTreeSet<NodeId>>>,
     pub(crate) weights_port: u16,
+    /// See [`NodeFacts::plain_http_port`].
+    pub(crate) plain_http_port: Option<u16>,
     /// The knobs of its configuration.
     pub(crate) configured: KnobSet,
     pub(crate) reporter: Reporter,
@@ -202,6 +205,7 @@ impl SessionContext {
     }
 
     /// Handles the coordinator's messages and streams, and keeps it up to date, until the session ends.
+    #[expect(clippy::too_many_lines, reason = "one branch for each event")]
     async fn serve(
         &self,
         (session, live): (&Session, &mut SessionGuard),
@@ -217,7 +221,7 @@ impl SessionContext {
         let mut disk_polls = pomona_clocks::ticks(DISK_POLL_INTERVAL);
         let mut spending = pomona_clocks::ticks(USAGE_REPORT_INTERVAL);
         let mut sent_free_bytes = None;
-        let mut sent_batch = None;
+        let (mut sent_batch, mut confirmed_keys) = (None, None);
         let mut sent_versions = Versions::new();
         let mut epoch = 0;
         let mut gone = self.lease.gone();
@@ -245,7 +249,15 @@ impl SessionContext {
                         renewed = Some(pomona_clocks::wall());
                         self.save_certificate(certificate);
                     }
-                    Some(message) => self.on_message(session, &mut epoch, message, coordinators).await,
+                    Some(message) => {
+                        let is_of_keys = matches!(message, CoordinatorMessage::Keys { .. } | CoordinatorMessage::Key { .. });
+                        self.on_message(session, &mut epoch, message, coordinators).await;
+                        // At once, because an operator's command waits for this confirmation.
+                        let position = self.keys.read(KeyCache::position);
+                        if is_of_keys && confirmed_keys.replace(position) != Some(position) {
+                            self.send_facts(send, coordinators).await?;
+                        }
+                    }
                     None => return Err(LinkError::Closed("coordinator left".into())),
                 },
                 stream = session.accept() => {
@@ -264,8 +276,10 @@ impl SessionContext {
                         break;
                     }
                     let models = models.borrow_and_update().to_vec();
+                    // First, so that no plan has a model before its mark.
+                    self.send_facts(send, coordinators).await?;
                     send.send(&NodeMessage::Store { models }).await?;
-                    self.send_versions(send, &mut sent_versions).await?;
+                    self.send_versions(send, &mut sent_versions, coordinators).await?;
                 }
                 changed = reports.changed() => {
                     if changed.is_err() {
@@ -274,7 +288,7 @@ impl SessionContext {
                     // With each report, since the set also changes when another coordinator's session ends.
                     self.fetcher.pause(coordinators.paused_copies());
                     let reported = reports.borrow_and_update().clone();
-                    self.send_versions(send, &mut sent_versions).await?;
+                    self.send_versions(send, &mut sent_versions, coordinators).await?;
                     self.send_report(send, &reported, coordinators).await?;
                 }
             }
@@ -317,20 +331,33 @@ impl SessionContext {
         Ok(())
     }
 
+    async fn send_facts(&self, send: &mut FrameSender, coordinators: &Coordinators) -> Result<(), LinkError> {
+        let reported = self.reporter.latest().borrow().clone();
+        send.send(&NodeMessage::Facts(Box::new(self.facts(&reported, coordinators)))).await
+    }
+
     fn facts(&self, reported: &Reported, coordinators: &Coordinators) -> NodeFacts {
         let mut facts = self.supervisor.view().borrow().facts();
         facts.request_outcomes.clone_from(&reported.request_outcomes);
         facts.copy_epoch = coordinators.copy_epoch();
         facts.keys_position = Some(self.keys.read(KeyCache::position));
         facts.hub_models = self.store.hub_models();
-        facts.has_battery = Some(self.supervisor.has_battery());
+        facts.unpublished = self.store.unpublished().own();
+        facts.revived_keys = self.keys.revived();
+        facts.plain_http_port = self.plain_http_port;
+        facts.has_battery = self.supervisor.battery();
         facts.folder_problem = self.store.folder_problem();
         self.fetcher.add_facts(&mut facts);
         facts
     }
 
     /// Sends the versions of the models that have changed since `sent`.
-    async fn send_versions(&self, send: &mut FrameSender, sent: &mut Versions) -> Result<(), LinkError> {
+    async fn send_versions(
+        &self,
+        send: &mut FrameSender,
+        sent: &mut Versions,
+        coordinators: &Coordinators,
+    ) -> Result<(), LinkError> {
         let mut now = Versions::clone(&self.store.versions().borrow());
         for (record, outcome) in self.supervisor.view().borrow().test_loads.values() {
             let versions = now.get_mut(&record.name);
@@ -340,6 +367,10 @@ impl SessionContext {
             if let Some(versions) = versions.filter(is_tested) {
                 versions.test_load = Some(outcome.clone());
             }
+        }
+        // First, so that no update is ordered before its mark is known.
+        if now != *sent {
+            self.send_facts(send, coordinators).await?;
         }
         let models: BTreeSet<&ModelName> = now.keys().chain(sent.keys()).collect();
         for model in models.into_iter().filter(|model| now.get(*model) != sent.get(*model)) {
@@ -408,6 +439,18 @@ impl SessionContext {
         self.instructed.set_catalogue(catalogue);
     }
 
+    fn on_facts(&self, session: &Session, facts: CoordinatorFacts, coordinators: &Coordinators) {
+        self.keys.learn_facts(&facts);
+        if let Some(number) = session.peer().role.coordinator() {
+            self.store.unpublished().learn(number, facts.unpublished.clone());
+        }
+        if let Some(timed) = &facts.timed {
+            self.instructed.set_timed(timed.clone());
+        }
+        coordinators.learn_facts(session.peer().role, facts);
+        self.fetcher.pause(coordinators.paused_copies());
+    }
+
     async fn on_message(
         &self,
         session: &Session,
@@ -432,14 +475,7 @@ impl SessionContext {
             CoordinatorMessage::Contexts(contexts) => {
                 coordinators.learn_contexts(session.peer().role, contexts)
             }
-            CoordinatorMessage::Facts(facts) => {
-                self.keys.learn_facts(&facts);
-                if let Some(timed) = &facts.timed {
-                    self.instructed.set_timed(timed.clone());
-                }
-                coordinators.learn_facts(session.peer().role, *facts);
-                self.fetcher.pause(coordinators.paused_copies());
-            }
+            CoordinatorMessage::Facts(facts) => self.on_facts(session, *facts, coordinators),
             CoordinatorMessage::Members(members) => {
                 self.members.send_replace(Arc::new(members.into_iter().collect()));
             }

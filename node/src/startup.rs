@@ -288,6 +288,7 @@ impl Services {
             usage_losses: usage.losses().clone(),
         });
         let context = SessionContext {
+            plain_http_port: crate::endpoint::tls::plain_port(config),
             configured: KnobSet::of(&config.knobs),
             id: self.state.id,
             name: self.name,

@@ -7,6 +7,7 @@ pub(crate) mod hub_origin;
 mod next_version;
 pub(crate) mod record;
 mod settings;
+mod unpublished;
 pub(crate) mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,7 @@ use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::weights::Manifest;
 use pomona_common::{ModelName, ModelRecord, durable};
+use pomona_link::Peer;
 use pomona_store::manifest::manifest_of;
 use pomona_store::{ModelFolder, StoreError};
 use tokio::sync::{Notify, watch};
@@ -58,6 +60,7 @@ pub struct Store {
     /// Manifests by model, each with the time of its file.
     manifests: Arc<Mutex<Manifests>>,
     hub_models: Arc<Mutex<BTreeSet<ModelName>>>,
+    unpublished: Arc<unpublished::Unpublished>,
     folder_problem: Arc<Mutex<Option<FolderProblem>>>,
 }
 
@@ -102,6 +105,7 @@ impl Store {
             scanned: results.scanned.subscribe(),
             manifests: Arc::default(),
             hub_models: Arc::default(),
+            unpublished: Arc::default(),
             folder_problem: Arc::default(),
         };
         let scanning = store.clone();
@@ -145,9 +149,7 @@ impl Store {
         let folder_problem = folder_check::problem_of(&self.folder);
         let found = rescan(&self.folder, &known, &self.records);
         self.settings.update(&self.folder, &found, &self.records);
-        let has_origin = |name: &&ModelName| hub_origin::read(&self.path(name)).is_some();
-        let hub_models = found.keys().filter(has_origin).cloned().collect();
-        *self.hub_models.lock() = hub_models;
+        self.read_origins(&found);
         // Readers must never see the list of an unusable folder without its problem.
         if folder_problem.is_some() {
             self.folder_problem.lock().clone_from(&folder_problem);
@@ -160,6 +162,42 @@ impl Store {
                 tracing::warn!(model = %name, %error, lasting = true, "cannot delete the model's replaced version");
             }
         }
+    }
+
+    fn read_origins(&self, found: &Versions) {
+        let (mut hub_models, mut unpublished) = (BTreeSet::new(), BTreeSet::new());
+        for (name, versions) in found {
+            let current = versions.current.as_ref().zip(hub_origin::read(&self.path(name)));
+            let next = versions
+                .next
+                .as_ref()
+                .and_then(|next| Some((next, hub_origin::read(&next_folder(&self.folder, name))?)));
+            if current.as_ref().is_some_and(|(_, origin)| !origin.is_unpublished) {
+                hub_models.insert(name.clone());
+            }
+            let marked = current.into_iter().chain(next).filter(|(_, origin)| origin.is_unpublished);
+            unpublished.extend(marked.map(|(version, _)| version.record.digests.weights.clone()));
+        }
+        *self.hub_models.lock() = hub_models;
+        self.unpublished.set_own(unpublished);
+    }
+
+    pub(crate) fn unpublished(&self) -> &unpublished::Unpublished {
+        &self.unpublished
+    }
+
+    /// Whether a peer may copy the model, or the next version, that has this name.
+    pub(crate) fn may_send(&self, name: &ModelName, peer: &Peer) -> bool {
+        let updated = name.next_version_of();
+        let versions = self.versions.borrow();
+        let Some(stored) = versions.get(updated.as_ref().unwrap_or(name)) else {
+            // A pull's mark is unknown until the next scan.
+            return false;
+        };
+        let served = stored.next.as_ref().filter(|_| updated.is_some()).or(stored.current.as_ref());
+        served.is_some_and(|version| {
+            self.unpublished.may_send(&version.record.digests.weights, (peer.role, peer.standing))
+        })
     }
 
     /// Has a model's next version replace the current one soon.

@@ -288,8 +288,8 @@ impl Supervisor {
         silent.ok().and_then(|view| kill_in(&view)).unwrap_or_default()
     }
 
-    pub(crate) fn has_battery(&self) -> bool {
-        self.machine.has_battery()
+    pub(crate) fn battery(&self) -> Option<bool> {
+        self.machine.battery()
     }
 
     /// Waits until the GPU's limit is known, if it can be in time.

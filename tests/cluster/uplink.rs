@@ -57,6 +57,7 @@ impl Office {
 
     fn import(&self, machine: &Machine) {
         machine.json(&["pull", self.source.path().to_str().expect("a path"), "--name", NAME]);
+        machine.publish(NAME);
     }
 
     /// A machine that reaches only the router.

@@ -28,7 +28,7 @@ fn restored_coordinator_catches_up_with_its_peer() {
     let settings_file = settings_file.to_str().unwrap();
     let (ok, printed, errors) = first.pomona(&["backup", file]);
     assert!(ok, "{errors}");
-    assert!(printed.contains("has no settings") && printed.contains(settings_file), "{printed}");
+    assert!(printed.contains("only `security.*`") && printed.contains(settings_file), "{printed}");
     assert!(!first.pomona(&["backup", file]).0, "nothing is overwritten");
     assert!(first.pomona(&["key", "revoke", "old"]).0);
     key("new");
@@ -41,7 +41,7 @@ fn restored_coordinator_catches_up_with_its_peer() {
     refuses_what_is_no_backup(&first, Path::new(file));
     let (ok, printed, errors) = first.pomona(&["restore", file]);
     assert!(ok, "{errors}");
-    assert!(printed.contains("security.require_keys") && printed.contains(settings_file), "{printed}");
+    assert!(printed.contains("other than `security.*`") && printed.contains(settings_file), "{printed}");
     first.start_coordinator();
     eventually("it leads again", SOON, || leads(&first));
     assert_eq!(first.keys(), ["new"], "what was revoked stays so");

@@ -125,7 +125,10 @@ fn assert_hidden(stranger: Client<'_>, batch: &Value) {
     }
     assert_eq!(stranger.try_create(input).0, 404);
     for list in ["/v1/files", "/v1/batches", "/v1/messages/batches"] {
-        assert_eq!(stranger.ok("GET", list, &Value::Null)["data"], json!([]), "{list}");
+        let (status, listed) = stranger.call("GET", list, &Value::Null);
+        let expected =
+            if stranger.key.starts_with("sk-pomona") { (200, json!([])) } else { (403, Value::Null) };
+        assert_eq!((status, listed["data"].clone()), expected, "{list}");
     }
 }
 

@@ -71,7 +71,7 @@ fn the_printed_url_keeps_an_editors_requests_on_the_first_machine() {
     for beginning in ["This Mac: ", "The team: "] {
         assert_eq!(after(&log, beginning), after(&status, beginning));
     }
-    assert!(after(&status, "The team: ").unwrap().contains("`pomona listen --http --tls`"), "{status}");
+    assert!(after(&status, "The team: ").unwrap().contains("`pomona listen --http`"), "{status}");
     let url = after(&log, "This Mac: ").unwrap().split(' ').next().unwrap();
     let status = first.json(&["status"]);
     assert_eq!((&status["this_mac"]["url"], &status["team"]), (&json!(url), &json!({ "url": null })));

@@ -138,34 +138,33 @@ fn a_one_off_chat_is_not_written_and_a_pause_of_writes_is_named() {
 #[test]
 fn only_a_revoked_node_erases_its_cached_conversations() {
     let mut coordinator = founder();
-    let mut laptop = with_random_model();
-    laptop.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
-    laptop.set("POMONA_ENGINE_DEVICE", "cpu");
-    laptop.join(&coordinator, &["token", "create", "--name", "air"]);
-    laptop.start_node("mlx");
+    let mut mini = with_random_model();
+    mini.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
+    mini.set("POMONA_ENGINE_DEVICE", "cpu");
+    mini.join(&coordinator, &["token", "create", "--name", "mini", "--role", "rack"]);
+    mini.start_node("mlx");
     eventually("the model answers", SOON, || get_from(coordinator.coordinator, "/v1/ready").0 == 200);
 
     let key = create_key(&coordinator, "colleague");
-    let files = || laptop.json(&["cache"])["files"].as_u64().unwrap();
+    let files = || mini.json(&["cache"])["files"].as_u64().unwrap();
     // The engine may hear of the key later than the endpoint.
     eventually("the turn is written", SOON, || {
         complete(&coordinator, &key, &long_prompt("Row"));
         files() >= BLOCKS
     });
-    let secret_file = laptop.path("node/kv-cache.key");
+    let secret_file = mini.path("node/kv-cache.key");
     let secret = fs::read(&secret_file).unwrap();
 
     // A new session shows that the node has handled the loss of the former one.
     coordinator.kill();
     coordinator.start_coordinator();
-    eventually("the laptop is back", SOON, || coordinator.pomona(&["status"]).1.contains("1 of 1 connected"));
+    eventually("the mini is back", SOON, || coordinator.pomona(&["status"]).1.contains("1 of 1 connected"));
     assert!(files() >= BLOCKS, "a lost connection has erased blocks");
     assert_eq!(fs::read(&secret_file).unwrap(), secret);
 
-    eventually("the node is removed", SOON, || coordinator.pomona(&["node", "remove", "air", "--yes"]).0);
+    eventually("the node is removed", SOON, || coordinator.pomona(&["node", "remove", "mini", "--yes"]).0);
     eventually("the secret and the blocks are erased", SOON, || {
-        !secret_file.exists()
-            && blocks::scopes(&laptop.path("node/kv-cache")).is_ok_and(|keys| keys.is_empty())
+        !secret_file.exists() && blocks::scopes(&mini.path("node/kv-cache")).is_ok_and(|keys| keys.is_empty())
     });
-    assert_eq!(laptop.json(&["model", "list"])[0]["name"], RANDOM_MODEL);
+    assert_eq!(mini.json(&["model", "list"])[0]["name"], RANDOM_MODEL);
 }

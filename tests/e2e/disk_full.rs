@@ -142,7 +142,7 @@ fn upload_to_a_full_disk_is_refused_and_leaves_nothing_behind() {
     let (status, answer) = client.try_upload(&vec![b'x'; 8 * ROOM_BYTES as usize]);
     assert!(status == 507 && answer.to_string().contains("disk is full"), "{status}: {answer}");
     eventually("the part is deleted", SOON, || blobs(&coordinator).is_empty());
-    assert_eq!(client.ok("GET", "/v1/files", &json!(null))["data"], json!([]));
+    assert_eq!(pomona_tests::batches::owners_list(&coordinator, client.port, "/v1/files"), json!([]));
     let file = client.upload(b"small");
     assert_eq!(client.download(&format!("/v1/files/{file}/content")), "small");
     coordinator.stop();

@@ -149,19 +149,20 @@ fn an_absent_refusing_or_stalling_hub_leaves_the_copy_to_the_cluster() {
 }
 
 #[test]
-fn gated_private_and_imported_models_get_no_record() {
-    for summary in [json!({ "gated": "manual" }), json!({ "private": true })] {
+fn gated_models_get_no_record_and_private_and_imported_ones_only_a_mark() {
+    let mark = Some(json!({ "commits": [], "is_unpublished": true }));
+    for (summary, expected) in [(json!({ "gated": "manual" }), &None), (json!({ "private": true }), &mark)] {
         let hub = hub_with(summary, |_| {});
         let machine = machine(&hub.url);
         machine.json(&["pull", NAME]);
-        assert_eq!(record(&machine), None);
+        assert_eq!(&record(&machine), expected);
     }
 
     let hub = public_hub();
     let (pulled, imported) = (machine(&hub.url), machine(&hub.url));
     pulled.json(&["pull", NAME]);
     imported.json(&["pull", pulled.path("node/models/team--coder").to_str().unwrap(), "--name", NAME]);
-    assert!(record(&pulled).is_some() && record(&imported).is_none());
+    assert!(record(&pulled).unwrap()["endpoint"].is_string() && record(&imported) == mark);
 }
 
 #[test]

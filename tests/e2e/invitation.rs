@@ -111,7 +111,7 @@ fn an_invitation_or_flags_connect_chat_and_launch_over_tls() {
     desk.start_up("echo:1");
     let shown = invite(&desk, MODEL, home.path());
     let alias_note = format!("ask for `default`, which is {MODEL} now");
-    for note in ["pomona listen --http --tls", "usable context of 8192 tokens", alias_note.as_str()] {
+    for note in ["pomona listen --http", "usable context of 8192 tokens", alias_note.as_str()] {
         assert!(shown.contains(note), "{shown}");
     }
     let run = |line: &str| shell(home.path(), line);

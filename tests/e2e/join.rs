@@ -225,7 +225,7 @@ fn listen_opens_ports_that_other_machines_reach_also_after_a_restart() {
     assert!(!ok && errors.contains("key create"), "{errors}");
     assert_eq!(status_of_models(), "000");
     first.json(&["key", "create", "team"]);
-    first.json(&["listen", "--http"]);
+    first.json(&["listen", "--http", "--no-tls"]);
     assert_eq!(status_of_models(), "401");
 
     first.stop();

@@ -430,6 +430,7 @@ fn public_endpoint_requires_a_key() {
     let [mut server, mut client] = names.map(|name| Machine::on_lan(&name));
     server.set("POMONA_COORDINATOR_HTTP", "0.0.0.0:7711");
     server.set("POMONA_NODE_HTTP", "0.0.0.0:7710");
+    server.json(&["listen", "--http", "--off", "--no-tls"]);
     // The second start follows the revocation of the only key.
     for name in ["first", "second"] {
         server.start_up("echo");

@@ -85,6 +85,7 @@ mod rented;
 mod report;
 mod resume;
 mod roles;
+mod safe_defaults;
 mod sampling;
 mod selftest;
 mod sensors;

@@ -328,20 +328,20 @@ fn a_new_coordinator_opens_no_endpoint_that_the_team_did_not_open() {
     let [mut second, mut third, mut laptop] = addresses.map(|address| Machine::on_lan(&lan.host(address)));
 
     let printed = add_coordinator(&first, &mut second);
-    assert!(printed.contains("stays closed: `pomona listen --http --tls` there"), "{printed}");
+    assert!(printed.contains("stays closed: `pomona listen --http` there"), "{printed}");
     assert!(!is_open(&outsider, addresses[0]), "a closed endpoint is passed on");
 
-    run(&first, "listen --http");
+    run(&first, "listen --http --no-tls");
     assert!(is_open(&outsider, FIRST));
     let printed = add_coordinator(&first, &mut third);
-    assert!(printed.contains("stays closed: `pomona listen --http` there"), "{printed}");
+    assert!(printed.contains("stays closed: `pomona listen --http --no-tls` there"), "{printed}");
     assert!(!is_open(&outsider, addresses[1]), "plain HTTP is passed on");
 
     eventually("all three vote", SOON, || voters(&first) == [1, 2, 3]);
     open_with_tls(&first);
     laptop.configure(&with_battery(""));
     let printed = add_coordinator(&first, &mut laptop);
-    assert!(printed.contains("closed, until you run `pomona listen --http --tls` there"), "{printed}");
+    assert!(printed.contains("closed, until you run `pomona listen --http` there"), "{printed}");
 
     // The earlier coordinators have decided once, and do not follow the first one now.
     assert_eq!(addresses.map(|address| is_open(&outsider, address)), [false; 3]);

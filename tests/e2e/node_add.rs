@@ -234,7 +234,13 @@ fn later_failures_and_ctrl_c_are_undone() {
     let silent = host.package("[ \"$1\" != join ] || { echo \"error: no answer: $4\" >&2; exit 1; }");
     let port = free_port();
     let options = ["--package", &silent, "--address", &format!("127.0.0.1:{port}")];
-    host.assert_refused(&cluster, &options, &format!("open UDP port {port}"));
+    host.assert_refused(&cluster, &options, "--role rented");
+    assert!(!host.read("calls").contains("--dial-back"));
+    host.assert_refused(
+        &cluster,
+        &[&options[..], &["--role", "rack"]].concat(),
+        &format!("open UDP port {port}"),
+    );
     assert!(host.read("calls").contains("--dial-back"));
 
     let package = host.package("");

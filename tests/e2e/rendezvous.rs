@@ -1,6 +1,7 @@
 //! A coordinator finds the KV of conversations that it does not know: real engines, on a tiny model with random weights.
 
-use pomona_tests::{Machine, SOON, eventually, post_to};
+use pomona_tests::batches::{Client, create_key};
+use pomona_tests::{Machine, SOON, eventually};
 use serde_json::{Value, json};
 
 use crate::coordinators::{founder, leads};
@@ -10,12 +11,13 @@ use crate::sleep::seen;
 
 const NAMES: [&str; 2] = ["one", "two"];
 
-fn complete(port: u16, prompt: &str) -> Value {
+/// With a key, since Macs without one share no cache.
+fn complete((port, key): (u16, &str), prompt: &str) -> Value {
     let body =
         json!({ "model": RANDOM_MODEL, "prompt": prompt, "temperature": 0, "max_tokens": 8, "logprobs": 1 });
-    let (status, answer) = post_to(port, "/v1/completions", &body);
-    assert_eq!(status, 200, "{answer}");
-    answer
+    let client = Client { port, key };
+    client.wait_ready();
+    client.ok("POST", "/v1/completions", &body)
 }
 
 fn wait_for_replicas(coordinator: &Machine) {
@@ -47,26 +49,27 @@ fn real_engine_kv_is_found_after_a_coordinators_restart_whoever_holds_it() {
     });
     wait_for_replicas(&coordinator);
 
+    let key = &create_key(&coordinator, "agent", &[]);
     // One beginning gives them one rendezvous order, so one of the two holders is not its first.
     let system = "Be brief. ".repeat(110);
     let firsts = ["Row", "Fig"].map(|subject| format!("{system}{}", &long_prompt(subject)[..2000]));
     let mut uncached = Vec::new();
     for (node, first) in nodes.iter().zip(&firsts) {
-        let answer = complete(node.node, first);
+        let answer = complete((node.node, key), first);
         assert_eq!(answer["pomona"][0]["node"], node.node_id().trim(), "{answer}");
         uncached.push(answer);
     }
     let known = format!("{system}{}", &long_prompt("Nut")[..2000]);
-    complete(coordinator.coordinator, &known);
+    complete((coordinator.coordinator, key), &known);
 
     coordinator.kill();
     coordinator.start_coordinator();
     wait_for_replicas(&coordinator);
 
-    assert_cached(&complete(coordinator.coordinator, &format!("{known}Which is first?")));
+    assert_cached(&complete((coordinator.coordinator, key), &format!("{known}Which is first?")));
     // The coordinator now knows a holder of the system prompt, which must not hide the others.
     for (first, uncached) in firsts.iter().zip(&uncached) {
-        let again = complete(coordinator.coordinator, first);
+        let again = complete((coordinator.coordinator, key), first);
         assert_cached(&again);
         assert_same_answer(&again, uncached);
     }

@@ -113,9 +113,13 @@ fn kill_maker(answer: &Value, coordinator: &Machine, nodes: &mut [Node]) {
 
 /// Asks at the coordinator, and compares with the same request under a new key, whose caches are empty.
 fn ask_cached(coordinator: &Machine, body: &Value) -> Value {
+    ask_cached_at(coordinator, coordinator.coordinator, body)
+}
+
+fn ask_cached_at(coordinator: &Machine, endpoint: u16, body: &Value) -> Value {
     let name = format!("cold-{}", body["messages"].as_array().unwrap().len());
     let (port, key) = (coordinator.coordinator, &create_key(coordinator, &name));
-    let cached = ask(port, body);
+    let cached = ask(endpoint, body);
     assert!(share(&cached, "cached_tokens") >= MIN_CACHED_SHARE, "{cached}");
     let cold = Client { port, key }.ok("POST", CHAT, body);
     assert_eq!(cold["pomona"][0]["cached_tokens"], 0, "{cold}");
@@ -173,6 +177,8 @@ fn real_engine_copies_only_the_unmarked_turns_of_a_laptop_that_asks() {
     let mut nodes = [("quiet", "laptop"), ("asking", "laptop"), ("rack", "rack")]
         .map(|(name, role)| Node::joined(&coordinator, ATTENTION, name, role));
     nodes[1].machine.set("POMONA_STANDBY_COPIES", "true");
+    // On a busy host the rack may seem faster.
+    nodes.iter_mut().for_each(|node| node.machine.set("POMONA_OFFLOAD", "false"));
     let private = coordinator.json(&["key", "create", "secret", "--private"]);
     start(&coordinator, &mut nodes);
     let [quiet, asking, rack] = &mut nodes;
@@ -203,8 +209,14 @@ fn real_engine_copies_only_the_unmarked_turns_of_a_laptop_that_asks() {
     assert!((3..=4).contains(&files), "{files} files");
     eventually("the rack counts the copy", SOON, || rack.cache("copied_today_bytes") > 0);
 
+    // Only this Mac's requests find its copy.
     asking.machine.kill();
-    let next = ask_cached(&coordinator, &turn("Rule", LONG, 1));
+    asking.machine.start_node("none");
+    eventually("the rack answers for it", SOON, || {
+        let (status, answer) = post_to(port, CHAT, &turn("Nut", 100, 0));
+        status == 200 && rack.has_made(&answer, &coordinator)
+    });
+    let next = ask_cached_at(&coordinator, port, &turn("Rule", LONG, 1));
     assert!(share(&next, "disk_tokens") >= MIN_CACHED_SHARE, "{next}");
     let log = coordinator.log();
     assert_eq!(log.matches("a standby copy").count(), 1, "{log}");

@@ -52,7 +52,9 @@ pub(crate) fn are_reachable(world: &World, expected: &Expected) -> Outcome {
             }
             Ok(())
         };
-        wait_for("every endpoint reaches a coordinator", || get(NO_KEY, "/v1/batches", 200))?;
+        wait_for("every endpoint reaches a coordinator", || {
+            get(NO_KEY, &format!("/v1/batches/batch_{:032x}", 1), 404)
+        })?;
         for (&number, job) in &expected.jobs {
             let path = format!("/v1/batches/{}", world.job_ids[number]);
             let key = world.secret(expected, job.key);

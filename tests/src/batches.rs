@@ -28,8 +28,8 @@ pub struct Client<'a> {
 impl Client<'_> {
     /// Waits until the endpoint knows the key, and reaches a coordinator.
     pub fn wait_ready(self) {
-        eventually("the endpoint lists batches", SOON, || {
-            self.call("GET", "/v1/batches", &Value::Null).0 == 200
+        eventually("the endpoint knows no such job", SOON, || {
+            self.call("GET", &format!("/v1/batches/batch_{:032x}", 1), &Value::Null).0 == 404
         });
     }
 
@@ -251,4 +251,12 @@ pub fn files_in(machine: &Machine, folder: &str) -> BTreeMap<PathBuf, u64> {
 /// Uploads and results on a machine, whole or not.
 pub fn blobs(machine: &Machine) -> BTreeMap<PathBuf, u64> {
     files_in(machine, "blobs")
+}
+
+/// The files or jobs without a key at one of a machine's endpoints, as its owner lists them.
+pub fn owners_list(machine: &Machine, port: u16, path: &str) -> Value {
+    let secret = pomona_api::owner_secret(machine.state.path()).expect("a secret");
+    let request =
+        agent().get(format!("http://127.0.0.1:{port}{path}")).header(pomona_api::OWNER_HEADER, secret);
+    request.call().expect("an answer").body_mut().read_json::<Value>().expect("JSON")["data"].take()
 }

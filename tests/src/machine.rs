@@ -212,6 +212,7 @@ impl Machine {
         // Another version imports it in its own way.
         if self.programs == programs() {
             weights.copy_to(self.state.path());
+            self.publish(MODEL);
         } else {
             self.import(MODEL, weights);
         }
@@ -227,6 +228,13 @@ impl Machine {
         let (ok, _, errors) =
             self.pomona(&["model", "pull", "--name", name, source.to_str().expect("a path")]);
         assert!(ok, "{errors}");
+        self.publish(name);
+    }
+
+    /// Takes away the mark of an import that stands for a public model. A running node may have reported it already.
+    pub fn publish(&self, name: &str) {
+        let _ =
+            std::fs::remove_file(self.path(&format!("node/models/{}/pomona.hub", name.replace('/', "--"))));
     }
 
     /// Joins with a token that `at` makes with this command, and gives what was printed.

@@ -24,7 +24,7 @@ impl ModelWeights {
     }
 
     /// The file or folder that `pomona model pull` takes.
-    pub(crate) fn source(self) -> PathBuf {
+    pub fn source(self) -> PathBuf {
         match self {
             Self::Real => gguf(),
             Self::Tiny => template::prepare("shrunk", &inputs(), |folder| {

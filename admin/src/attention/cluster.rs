@@ -66,24 +66,16 @@ fn remedy_at(coordinators: &[CoordinatorStatus], retired: u64, by: Option<u64>, 
     }
 }
 
-/// The ledger of the coordinator that answered, while it takes no more usage, or is about to compact old months.
+/// The ledger of the coordinator that answered, while it takes no more usage.
 pub fn full_ledger(status: &Status) -> Option<Item> {
-    let folder = status.full_ledger.as_ref().or(status.filling_ledger.as_ref())?;
-    let (state, remedy) = if status.full_ledger.is_some() {
-        (
-            "is full, so reports lack new usage",
-            format!(
-                "move the folders of the newest months out of {folder}, and likewise on the other coordinators"
-            ),
-        )
-    } else {
-        (
-            "is over 80 % full: at its limit, the oldest months keep only their sums, and lose their single requests",
-            format!("to keep those, copy the folders of old months out of {folder}"),
-        )
-    };
-
-    Some(Item::new(Warn, format!("the ledger of coordinator {} {state}", status.raft.number), remedy))
+    let folder = status.full_ledger.as_ref()?;
+    Some(Item::new(
+        Warn,
+        format!("the ledger of coordinator {} is full, so reports lack new usage", status.raft.number),
+        format!(
+            "move the folders of the newest months out of {folder}, and likewise on the other coordinators"
+        ),
+    ))
 }
 
 pub(super) fn of_storage(FillingStorage { owner, usage }: &FillingStorage) -> Item {

@@ -39,10 +39,10 @@ pub(crate) struct Listen {
     /// Return to loopback.
     #[arg(long)]
     pub(crate) off: bool,
-    /// Serve HTTPS, with the cluster's certificate unless your own is configured.
+    /// Change an open endpoint to HTTPS, which a closed one serves once it opens.
     #[arg(long, requires = "http", conflicts_with = "no_tls")]
     pub(crate) tls: bool,
-    /// Serve plain HTTP again. Without this, an endpoint that has served TLS keeps it.
+    /// Serve plain HTTP on the network, where others can read keys and prompts.
     #[arg(long, requires = "http")]
     pub(crate) no_tls: bool,
     /// Do not ask for confirmation on a terminal.

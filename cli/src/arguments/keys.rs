@@ -35,7 +35,7 @@ pub(crate) enum KeyCommand {
         #[command(flatten)]
         terms: KeyOptions,
     },
-    /// Revoke a key everywhere, within about a second.
+    /// Revoke a key, and name the machines that may still admit it.
     Revoke {
         /// Its name or id.
         key: String,

@@ -30,7 +30,7 @@ use crate::terminal::tables;
 
 /// Handing over takes two commits; longer means that no coordinator can take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
-const OPEN_ENDPOINT: &str = "If the team used a removed coordinator's endpoint, `pomona listen --http --tls` on a remaining one opens another.";
+const OPEN_ENDPOINT: &str = "If the team used a removed coordinator's endpoint, `pomona listen --http` on a remaining one opens another.";
 
 pub(crate) fn run(
     config: &Config,

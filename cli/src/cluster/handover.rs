@@ -5,17 +5,22 @@ use std::collections::BTreeMap;
 use pomona_admin::coordinators::Handover;
 use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
 
+const NOW_TLS: &str = "That endpoint serves TLS: rotate the keys for new invitations, or run \
+    `pomona listen --http --no-tls` on its machine.";
+
 /// `config` is that of the running coordinator.
 pub(super) fn lines(config: &Config, handover: &Handover) -> Vec<String> {
     let tls = config.tls.source_of(HttpEndpoint::Coordinator);
     let mut lines = Vec::new();
     if let Some(url) = &handover.url {
         lines.push(format!("The team now uses {url}, with the same API keys."));
+        if tls.is_none() && url.starts_with("https:") {
+            lines.push(NOW_TLS.to_owned());
+        }
     }
     if let Some(why) = &handover.url_problem {
-        let flag = if tls.is_some() { " --tls" } else { "" };
         lines.push(format!(
-            "The team's endpoint closes ({why}): run `pomona listen --http{flag}` on another coordinator's machine."
+            "The team's endpoint closes ({why}): run `pomona listen --http` on another coordinator's machine."
         ));
     }
     if let Some(name) = &handover.operator {
@@ -85,7 +90,7 @@ mod tests {
             Handover { url_problem: Some("mini: the port is taken".to_owned()), ..Handover::default() };
         let text = said(&secured, &refused);
         for part in [
-            "(mini: the port is taken): run `pomona listen --http --tls`",
+            "(mini: the port is taken): run `pomona listen --http`",
             "tls.certificate, tls.key, security.approve.",
         ] {
             assert!(text.contains(part), "{text}");

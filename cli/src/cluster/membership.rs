@@ -68,8 +68,8 @@ pub(crate) fn coordinator_token(config: &Config, minutes: u64, name: &str, json:
 
 /// Says whether a new coordinator serves the team.
 fn endpoint_note(team: &TeamEndpoint) -> String {
-    let flag = if team.url.as_ref().is_some_and(|url| url.starts_with("http:")) { "" } else { " --tls" };
-    let command = format!("`pomona listen --http{flag}`");
+    let is_plain = team.url.as_ref().is_some_and(|url| url.starts_with("http:"));
+    let command = if is_plain { "`pomona listen --http --no-tls`" } else { "`pomona listen --http`" };
     if team.is_passed_on {
         format!(
             "The new coordinator opens the team's endpoint too, with TLS and the same API keys. On a laptop it stays\n\

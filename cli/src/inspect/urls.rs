@@ -61,9 +61,7 @@ fn team_line(status: Option<&Status>, has_coordinator: bool) -> String {
             format!("The team: {url} (needs an API key; open at {count} coordinators)")
         }
         Some((None, _)) => {
-            format!(
-                "The team: closed; `pomona key create NAME`, then `pomona listen --http --tls`{place} opens it"
-            )
+            format!("The team: closed; `pomona key create NAME`, then `pomona listen --http`{place} opens it")
         }
         None => "The team: not shown on a rented machine".to_owned(),
     }
@@ -87,7 +85,7 @@ mod tests {
         );
         for has_coordinator in [true, false] {
             let closed = team_line(Some(&with(None)), has_coordinator);
-            assert!(closed.contains("listen --http --tls`") && !closed.contains("://"), "{closed}");
+            assert!(closed.contains("listen --http`") && !closed.contains("://"), "{closed}");
             assert_eq!(closed.contains("coordinator's machine"), !has_coordinator);
         }
         assert!(team_line(None, false).contains("unreachable"));

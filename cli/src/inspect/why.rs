@@ -13,6 +13,7 @@ use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
 use pomona_common::{Class, MachineRole, NodeId, ShedLevel};
+use pomona_decide::planner::Rejected;
 use pomona_node::offload::{OffloadState, UNMARKED_SLOTS};
 use pomona_node::share::ShareState;
 use serde::{Deserialize, Serialize};
@@ -245,6 +246,12 @@ fn advice(status: &Status, node: &NodeStatus, unmarked: Option<Unmarked>) -> Vec
                 .to_owned(),
         ),
         Some(_) | None => {}
+    }
+    if let Some(model) = status.unpublished.iter().find(|model| status.loaded.contains(model)) {
+        advice.push(format!(
+            "a rented Mac runs no request for {model}, as {}.",
+            Rejected::Unpublished(model.clone())
+        ));
     }
     if is_paced || is_over_budget(node) {
         let reason = if is_paced { "for faster agents" } else { "if this power draw is acceptable" };

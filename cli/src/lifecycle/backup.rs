@@ -1,5 +1,8 @@
 //! A coordinator's state as one file: its format, and the command that writes it.
 
+pub(super) mod security;
+
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -16,7 +19,8 @@ use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
 use crate::client::admin::call;
 use crate::host::machine::Machine;
-use crate::host::settings::{Process, file_in_use};
+use crate::host::part::Part;
+use crate::host::settings::{Process, file_in_use, running_config};
 use crate::host::wait::wait_until;
 use crate::terminal::tables;
 
@@ -24,8 +28,8 @@ use crate::terminal::tables;
 pub(super) const MANIFEST: &str = "backup.json";
 /// Version of the file's layout.
 pub(super) const FORMAT_VERSION: u64 = 1;
-/// Far more than logs and journals of years.
-const MAX_UNPACKED_BYTES: u64 = 16 << 30;
+/// Far more than logs, journals and the ledger's archives of years.
+const MAX_UNPACKED_BYTES: u64 = 128 << 30;
 const PACK_ATTEMPTS: u32 = 3;
 /// Longest wait for another backup.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -41,6 +45,8 @@ pub(super) struct Manifest {
     /// The coordinator's number.
     pub(super) coordinator: String,
     at_s: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) security: BTreeMap<String, serde_json::Value>,
 }
 
 /// The folders that make a coordinator. Blobs are not among them: they hold prompts and answers.
@@ -87,7 +93,7 @@ pub(crate) fn back_up(
         let has_peers = stored.is_ok_and(|(own, state)| state.coordinators.keys().any(|other| *other != own));
         (state.coordinator(), has_peers)
     };
-    let written = write(&config.state, &database_folder, file);
+    let written = write(&running_config(config, Part::Coordinator), &database_folder, file);
     let _ = fs::remove_dir_all(&copies);
     let manifest = written.with_context(|| format!("cannot write {}", file.display()))?;
 
@@ -102,7 +108,7 @@ pub(crate) fn back_up(
     } else {
         tables::say(&format!(
             "{} has the cluster's state and its CA key: anyone with the file can act as its coordinator.\n\
-             It has no settings: if this machine has a {}, keep a copy of that too.\n\
+             Of the settings it has only `security.*`: if this machine has a {}, keep a copy of that too.\n\
              `pomona restore {}` brings the backup to a machine without a cluster, or to a stopped node of this cluster.",
             file.display(),
             file_in_use(config_file, &Process).display(),
@@ -144,8 +150,8 @@ fn explain_failed_check(error: anyhow::Error, root: &Path) -> anyhow::Error {
     error.context("the new backup failed its check, and was deleted")
 }
 
-fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Manifest> {
-    let state = StateFolder::new(root);
+fn write(config: &Config, database_folder: &Path, file: &Path) -> anyhow::Result<Manifest> {
+    let (root, state) = (&config.state, config.state_folder());
     let cluster = fs::read_to_string(state.authority_cluster_id())?;
     let number = fs::read_to_string(state.coordinator_number())
         .ok()
@@ -157,6 +163,7 @@ fn write(root: &Path, database_folder: &Path, file: &Path) -> anyhow::Result<Man
         cluster: cluster.trim().to_owned(),
         coordinator: number.trim().to_owned(),
         at_s: pomona_clocks::wall_s(),
+        security: security::of(config),
     };
     let partial = file.with_added_extension("partial");
     let _ = fs::remove_file(&partial);

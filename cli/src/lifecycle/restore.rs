@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use pomona_cluster_config::Config;
 use pomona_common::{NodeId, StateFolder, durable};
 use pomona_link::{Authority, Membership, Standing};
@@ -12,7 +12,7 @@ use crate::host::installation::or_absent;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::{Process, file_in_use};
-use crate::lifecycle::backup::{Manifest, coordinator_folders, node_files, open, unpack, verify};
+use crate::lifecycle::backup::{Manifest, coordinator_folders, node_files, open, security, unpack, verify};
 use crate::terminal::tables;
 
 /// Left by a restore without a node id: the coordinator then looks for its node in the replicated state.
@@ -60,6 +60,18 @@ pub(crate) fn restore(
         }
         return Err(explain(error, file, config));
     }
+    // Before the move, so that no restored coordinator starts without them.
+    let settings_file = file_in_use(config_file, &Process);
+    let secured = security::restore(&manifest.security, &settings_file, &Process).with_context(|| {
+        let _ = fs::remove_dir_all(&unpacked);
+        format!(
+            "cannot write the backup's security settings to {}; nothing was changed",
+            settings_file.display()
+        )
+    })?;
+    if !secured.is_empty() {
+        tables::inform(&format!("{} now has the backup's {}.", settings_file.display(), secured.join(", ")));
+    }
     // The node may know the restored coordinator as removed.
     pomona_node::forget_removals(&state)?;
     if replaces_lost {
@@ -102,7 +114,7 @@ fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manif
         manifest.coordinator, manifest.cluster
     ));
     tables::say(&format!(
-        "Neither are settings, such as security.require_keys: if you kept a config.toml, copy it to {} before the start.",
+        "Neither are settings other than `security.*`: if you kept a config.toml, copy it to {} before the start.",
         file_in_use(config_file, &Process).display()
     ));
 
@@ -263,7 +275,6 @@ mod tests {
     use std::fs::File;
     use std::io::Write;
 
-    use anyhow::Context;
     use pomona_common::ClusterId;
     use pomona_coordinator::Coordinator;
     use serde_json::json;

@@ -14,6 +14,7 @@ use crate::client::admin;
 use crate::client::agreed::print;
 use crate::terminal::format::{ago, counted};
 use crate::terminal::tables;
+use crate::terminal::unconfirmed::warn_of_unconfirmed;
 
 pub(crate) fn run(config: &Config, command: &PlanCommand, json: bool) -> anyhow::Result<()> {
     match command {
@@ -170,12 +171,13 @@ pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
 
 /// Runs `pomona cloud private`.
 pub(crate) fn set_private(config: &Config, model: &str, private: bool) -> anyhow::Result<()> {
-    admin::call(config, &api::SET_PRIVATE, [&model], &Privacy { private })?;
+    let set = admin::call(config, &api::SET_PRIVATE, [&model], &Privacy { private })?;
     tables::say(&if private {
         format!("{model} is private: its prompts go to no cloud and to no rented Mac.")
     } else {
         format!("{model} is not private: its prompts follow the fallback lists.")
     });
+    warn_of_unconfirmed(&set.unconfirmed, "let a rented Mac answer for it");
     // The mark is set, so a failed look at the copies is no error.
     if private
         && let Ok(copies) = admin::call(config, &pomona_admin::models::COPIES, [&model], &())

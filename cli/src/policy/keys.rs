@@ -8,6 +8,7 @@ use pomona_admin::attention::endings::key_argument;
 use pomona_admin::invitation::INVITATION;
 use pomona_admin::keys::{self as api, Key, NewKey, RotatedKey, Rotation, TermsChange};
 use pomona_admin::unknown_name;
+use pomona_admin::withdrawal::Withdrawal;
 use pomona_clocks::wall_s;
 use pomona_cluster_config::Config;
 use pomona_common::policy::key::{KeyLimits, KeyTerms};
@@ -21,6 +22,7 @@ use crate::host::machine::Machine;
 use crate::host::start::start_command;
 use crate::terminal::format::{clock_time, counted, until};
 use crate::terminal::tables;
+use crate::terminal::unconfirmed::warn_of_unconfirmed;
 
 /// Value that lifts a restriction.
 const ANY: &str = "any";
@@ -47,10 +49,11 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
         KeyCommand::Rotate { key, grace_hours } => {
             let grace_s = seconds("--grace-hours", *grace_hours, HOUR_S)?;
             let reply = admin::reply(config, &api::ROTATE, [&named(key)?], &Rotation { grace_s })?;
-            agreed::print(&reply, json, |key| {
+            agreed::print(&reply, json, |Withdrawal { outcome: key, .. }| {
                 show_secret(&key.name, &key.secret, &rotation_note(key, grace_s));
                 invite(config, key.id, &key.secret);
             });
+            warn_of_unconfirmed(&reply.value.unconfirmed, "admit only the old secret");
             warn_of_outdated_machines(config);
         }
         KeyCommand::Change { key, days, terms } => {
@@ -60,18 +63,22 @@ pub(crate) fn run(config: &Config, command: &KeyCommand, json: bool) -> anyhow::
                 change != TermsChange::default(),
                 "nothing to change: give an option such as `--limit rpm=60`; see `pomona key change --help`"
             );
-            let changed = admin::call(config, &api::CHANGE, [&named(key)?], &change)?;
+            let Withdrawal { outcome: changed, unconfirmed } =
+                admin::call(config, &api::CHANGE, [&named(key)?], &change)?;
             tables::say(&format!("Changed the key `{key}`: see `pomona key list`."));
             if let Some(ends_s) = ends_in_s.and(changed.expires_s) {
                 tables::say(&end(ends_s));
             }
             warn_of_missing(&changed.missing_models);
+            warn_of_unconfirmed(&unconfirmed, "go by the old terms");
             warn_of_outdated_machines(config);
         }
         KeyCommand::Revoke { key, .. } => {
-            let removal = admin::call(config, &api::REVOKE, [&named(key)?], &())?;
+            let Withdrawal { outcome: removal, unconfirmed } =
+                admin::call(config, &api::REVOKE, [&named(key)?], &())?;
             tables::say(&format!("Revoked the key `{key}`."));
             job_losses::report(&removal);
+            warn_of_unconfirmed(&unconfirmed, "admit the key");
             warn_of_outdated_machines(config);
             if admin::get(config, &api::LIST).is_ok_and(|keys| keys.is_empty()) {
                 tables::inform(NO_KEY_LEFT);

@@ -101,10 +101,11 @@ export function poll(path, intervalMs = POLL_INTERVAL_MS) {
 
 /**
  * Shows the outcome of an action.
- * @param {Promise<unknown>} action @param {string} success
+ * @template T
+ * @param {Promise<T>} action @param {string | ((reply: T) => string)} success
  */
 export async function report(action, success) {
-  state.notice = await action.then(() => success, messageOf);
+  state.notice = await action.then((reply) => typeof success === "string" ? success : success(reply), messageOf);
   for (const known of polled.values()) known.dueMs = 0;
   changed();
 }

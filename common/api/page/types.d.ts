@@ -82,6 +82,10 @@ interface UsageRecord {
   }[];
 }
 
+interface Withdrawal {
+  unconfirmed?: { machines: string[]; absent_laptops: string[] };
+}
+
 interface Key {
   id: string;
   name: string;

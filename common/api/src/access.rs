@@ -4,6 +4,7 @@
 pub(crate) mod key_models;
 mod keys;
 pub(crate) mod operators;
+pub(crate) mod owner;
 pub(crate) mod pools;
 pub(crate) mod proxy_marks;
 pub(crate) mod response_store;

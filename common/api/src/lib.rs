@@ -70,6 +70,7 @@ pub fn own_program() -> std::io::Result<std::path::PathBuf> {
 
 pub use access::key_models::KeyModels;
 pub use access::operators::invite_operator;
+pub use access::owner::{OWNER_HEADER, owner_secret};
 pub use access::{Access, LineOptions, PendingCharge, Tenancy};
 pub use backend::default_model::{default_model, usual_model};
 pub use backend::model_cache::{ModelCache, SamplingCache, VisionCache};

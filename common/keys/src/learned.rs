@@ -14,11 +14,11 @@ use crate::ring::KeyRing;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct KeyCache {
     /// Log index of the latest list of keys.
-    applied: u64,
+    pub(crate) applied: u64,
     /// The node's role, once a coordinator sent it.
     pub role: Option<MachineRole>,
     /// All keys; their records, once received, and the log index of each.
-    keys: BTreeMap<KeyId, Option<(u64, KeyRecord)>>,
+    pub(crate) keys: BTreeMap<KeyId, Option<(u64, KeyRecord)>>,
     #[serde(skip)]
     spending: Spending,
 }

@@ -12,6 +12,7 @@ mod learned;
 mod meter;
 mod ring;
 mod secret;
+mod withdrawals;
 
 pub use answer_length::{default_answer_lengths, line_reservation};
 pub use deferred::DeferredUsage;
@@ -20,3 +21,4 @@ pub use learned::KeyCache;
 pub use meter::{Meter, Reserved};
 pub use ring::KeyRing;
 pub use secret::{KeySecret, PREFIX};
+pub use withdrawals::Withdrawals;

@@ -32,7 +32,7 @@ const MAX_NODES_PER_HASH: usize = 4;
 const SHARED_PREFIX_BRANCHES: usize = 4;
 
 /// One hash for every [`BLOCK_TOKENS`] tokens of a prompt, over all tokens so far. Prompts with a common hash begin
-/// alike, for the same model, contents and salt.
+/// alike, for the same model, contents and scope.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrefixHashes {
     hashes: Vec<u64>,
@@ -45,7 +45,7 @@ impl PrefixHashes {
         let mut hasher = DefaultHasher::new();
         request.model.hash(&mut hasher);
         request.digests.weights.hash(&mut hasher);
-        request.cache_salt.hash(&mut hasher);
+        request.cache_scope().number().hash(&mut hasher);
         let mut mark = |block: &[u32]| {
             block.hash(&mut hasher);
             hasher.finish()

@@ -8,7 +8,7 @@ use pomona_common::{NodeId, Request, limits};
 /// Characters that identify a conversation that is forwarded as text.
 const TEXT_CHARS: usize = 4 * limits::KV_TRANSFER_TOKENS;
 
-/// The identity of a conversation: its model, its salt, and the beginning of its prompt.
+/// The identity of a conversation: its model, its cache's scope, and the beginning of its prompt.
 ///
 /// Every prompt whose KV is worth moving has [`limits::KV_TRANSFER_TOKENS`] tokens, so these are the same in all its
 /// turns. Conversations with a longer common system prompt share an order, and that prompt's blocks on disk.
@@ -18,7 +18,7 @@ pub struct Rendezvous(u64);
 impl Rendezvous {
     pub fn of(request: &Request) -> Self {
         let model = request.model.as_str().bytes().map(u64::from);
-        let hash = model.fold(mix(0, request.cache_salt), mix);
+        let hash = model.fold(mix(0, request.cache_scope().number()), mix);
         let hash = match request.task.text() {
             Some(text) => beginning(&text.prompt).into_iter().fold(hash, mix),
             None => {

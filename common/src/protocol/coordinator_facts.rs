@@ -28,6 +28,9 @@ pub struct CoordinatorFacts {
     /// For each copy that this coordinator wants the node to make, whether it may run now. One that none allows pauses.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub copies: BTreeMap<ModelName, bool>,
+    /// Digests of the node's weights that this coordinator knows not to be public, and keeps from rented nodes.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unpublished: BTreeSet<String>,
 }
 
 /// The coordinators that were removed or given up.

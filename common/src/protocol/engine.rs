@@ -61,7 +61,7 @@ pub enum EngineCommand {
         /// A Unix socket on which the node listens, for this one transfer.
         socket: String,
     },
-    /// Connect to the socket at once, and serve KV of only this model and salt.
+    /// Connect to the socket at once, and serve KV of only this model and [salt](crate::protocol::kv_permit::KvRequest::salt).
     ServeKv {
         /// A Unix socket on which the node listens, for this one transfer.
         socket: String,

@@ -18,6 +18,9 @@ pub struct HubOrigin {
     /// The URL of the hub that the model came from, without a login. Records of 0.9.0 have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
+    /// The files came from a path or a private repository, so only an operator sends them to a rented node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unpublished: bool,
 }
 
 /// Files of a public repository at one commit.
@@ -30,6 +33,10 @@ pub struct HubCommit {
 }
 
 impl HubOrigin {
+    pub fn unpublished() -> Self {
+        Self { is_unpublished: true, ..Self::default() }
+    }
+
     /// The segments of a stored file's URL below the hub's endpoint. The sender is not trusted, so a record that could
     /// lead to another route of the hub names no file.
     pub fn url_segments(&self, stored_name: &str) -> Option<Vec<String>> {
@@ -54,7 +61,7 @@ mod tests {
     fn url(commit: &str, path: &str) -> Option<String> {
         let paths = [("model.safetensors".to_owned(), path.to_owned())].into();
         let commits = vec![HubCommit { repository: "o/m".parse().unwrap(), commit: commit.into(), paths }];
-        let origin = HubOrigin { commits, endpoint: None };
+        let origin = HubOrigin { commits, ..HubOrigin::default() };
         origin.url_segments("model.safetensors").map(|segments| segments.join("/"))
     }
 

@@ -17,6 +17,7 @@ pub struct KvRequest {
     pub model: ModelName,
     /// Digest of the model's weights.
     pub weights: String,
+    /// The request's salt. A permit for a rented target has the [number](crate::CacheScope::number) of its scope.
     pub salt: u64,
     pub pools: Pools,
 }

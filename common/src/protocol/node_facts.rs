@@ -13,6 +13,7 @@ use crate::protocol::illness::Illness;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
 use crate::protocol::request_outcome::RequestOutcomes;
+use crate::protocol::revived_keys::RevivedKeys;
 use crate::protocol::selftest_problem::SelftestProblem;
 use crate::protocol::stall_cause::StallCause;
 use crate::protocol::weights::CopySource;
@@ -84,4 +85,12 @@ pub struct NodeFacts {
     pub has_battery: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selftest_problem: Option<SelftestProblem>,
+    /// The port of the node's endpoint, while that serves plain HTTP to the network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plain_http_port: Option<u16>,
+    /// Digests of its stored weights that came from a path or a private repository.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unpublished: BTreeSet<String>,
+    #[serde(skip_serializing_if = "RevivedKeys::is_empty")]
+    pub revived_keys: RevivedKeys,
 }

@@ -101,6 +101,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         Batch(command) => batches::apply(state, command),
         StopModel { model, node, now_s } => stops::stop(state, model, *node, *now_s),
         ResumeModel { model, node, now_s } => stops::resume(state, model, *node, *now_s),
+        MarkUnpublished(weights) => mark_unpublished(state, weights),
         CapUses { now_s } => placement::cap_uses(state, *now_s),
         UseModels { models, now_s } => placement::use_models(state, models, *now_s),
     }
@@ -130,7 +131,29 @@ fn found(state: &mut ClusterState, id: ClusterId) -> Reply {
     }
 }
 
+/// At the limit, the oldest mark that the catalogue does not need gives way.
+fn mark_unpublished(state: &mut ClusterState, weights: &String) -> Reply {
+    if state.unpublished.contains(weights) {
+        return Reply::Unchanged;
+    }
+    let is_unused = |old: &String| state.catalogue.values().all(|model| model.digests.weights != *old);
+    if state.unpublished.len() >= limits::UNPUBLISHED_WEIGHTS
+        && let Some(oldest) = state.unpublished.iter().position(is_unused)
+    {
+        state.unpublished.remove(oldest);
+    }
+    state.unpublished.push(weights.clone());
+    Reply::Done
+}
+
 fn begin_epoch(state: &mut ClusterState, now_s: u64) -> Reply {
+    /// A restore and a recovery each begin an epoch, and a laptop may be away for several.
+    const KEPT_ENDS: usize = 16;
+
+    if state.epoch_ends.len() >= KEPT_ENDS {
+        state.epoch_ends.remove(0);
+    }
+    state.epoch_ends.push(state.position(state.recent.index()));
     state.epoch = now_s.max(state.epoch.saturating_add(1));
     Reply::Done
 }

@@ -289,6 +289,8 @@ pub enum Command {
     CapUses { now_s: u64 },
     /// As `ChangeKey`, and gives the key another end, also if it has expired.
     ProlongKey { id: KeyId, terms: Box<KeyTerms>, expires_s: u64 },
+    /// Records that the weights with this digest came from a path or a private repository.
+    MarkUnpublished(String),
 }
 
 impl From<BatchCommand> for Command {

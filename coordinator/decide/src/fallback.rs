@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use pomona_common::{Audience, Class, Fallback, MachineRole, ModelName, NodeId, Pools, Request};
 
-use crate::state::ClusterState;
+use crate::state::{ClusterState, NodeRecord};
 
 /// The parts of a request that decide which nodes may answer it.
 #[derive(Debug, Clone, Copy)]
@@ -59,6 +59,20 @@ impl ClusterState {
         list.rank(MachineRole::Rack).is_some_and(|rack| list.rank(MachineRole::Rented) == Some(rack + 1))
     }
 
+    /// The pools of an editor's request whose own Mac stores the model. Under the built-in list its code goes to no
+    /// rented Mac; an operator's own list, named nodes, or a key that allows only rented Macs, hold as they are.
+    pub fn pools_of_local_editor(&self, request: &Request, own: NodeId) -> Pools {
+        let is_rented = |record: &NodeRecord| record.role == MachineRole::Rented;
+        let own_roles =
+            [MachineRole::Laptop, MachineRole::Rack].into_iter().filter(|role| request.pools.allow(*role));
+        let applies = self.nodes.values().any(is_rented)
+            && request.hints.only_nodes.is_empty()
+            && !self.nodes.get(&own).is_none_or(is_rented)
+            && *self.fallback(request.class) == Fallback::of(request.class)
+            && own_roles.clone().next().is_some();
+        if applies { Pools::only(own_roles) } else { request.pools.clone() }
+    }
+
     /// The list of a class that is in force.
     pub fn fallback(&self, class: Class) -> Cow<'_, Fallback> {
         Fallback::in_force(self.fallbacks.current(), class)
@@ -94,7 +108,27 @@ mod tests {
 
     use super::*;
     use crate::records::sets::Revision;
-    use crate::state::NodeRecord;
+
+    #[test]
+    fn a_local_editor_avoids_rented_macs_unless_an_operator_says_otherwise() {
+        let mut state = ClusterState::default();
+        let [laptop, rack, rented] = [1, 2, 3].map(NodeId::from_bits);
+        for (node, role) in [laptop, rack, rented].into_iter().zip(MachineRole::ALL) {
+            state.nodes.insert(node, NodeRecord { role, ..NodeRecord::default() });
+        }
+        let allows = |state: &ClusterState, pools, own| {
+            let request = Request { pools, ..Request::new("org/a".parse().unwrap()) };
+            MachineRole::ALL.map(|role| state.pools_of_local_editor(&request, own).allow(role))
+        };
+        assert_eq!(allows(&state, Pools::default(), laptop), [true, true, false]);
+        assert_eq!(allows(&state, Pools::default(), rented), [true; 3]);
+        assert_eq!(allows(&state, Pools::only([MachineRole::Rented]), laptop), [false, false, true]);
+
+        let mut set = Fallbacks { version: 1, ..Fallbacks::default() };
+        set.set(Class::Interactive, "local, rack, rented".parse().unwrap());
+        state.fallbacks.add(&Revision { set, by: String::new(), at_s: 1 });
+        assert_eq!(allows(&state, Pools::default(), laptop), [true; 3]);
+    }
 
     #[test]
     fn fallback_list_and_key_scope_both_restrict_targets() -> Result<(), String> {

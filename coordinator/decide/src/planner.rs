@@ -33,6 +33,7 @@ mod score;
 mod site;
 mod spare_copies;
 mod switch;
+mod unpublished;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +57,7 @@ pub(crate) use site::RESERVE_DISK_BYTES;
 use site::{Site, sites};
 pub use spare_copies::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spare_copy};
 pub use switch::{Switch, awaits_turn, has_other_place, switch, switchable};
+pub use unpublished::{is_unpublished, needs_operator};
 
 /// Maximum number of loads and unloads in one plan; the next plan follows half a second later. The limit is low, so
 /// that a mistake is noticed before it reaches every node.

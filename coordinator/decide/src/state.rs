@@ -29,9 +29,6 @@ use crate::records::recent::Recent;
 use crate::records::sets::Sets;
 use crate::records::versions::VersionHistory;
 
-/// Far more commits than a cluster makes in the second that is at least between two epochs.
-const POSITIONS_PER_EPOCH: u64 = 1 << 30;
-
 /// The replicated state. Changed by [`crate::apply()`] alone. New fields go last: older stored states are prefixes of
 /// newer ones, see `pomona_raft`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -94,6 +91,10 @@ pub struct ClusterState {
     pub stops: BTreeMap<ModelName, BTreeMap<NodeId, u64>>,
     /// The first and last of each run of numbers that a lost state may have given to coordinators. They count as removed.
     pub skipped_coordinators: BTreeSet<(u64, u64)>,
+    /// Digests of weights that came from a path or a private repository, the oldest first.
+    pub unpublished: Vec<String>,
+    /// The last [position](Self::position) that this state has of each of its latest earlier epochs.
+    pub epoch_ends: Vec<u64>,
 }
 
 /// A node as the cluster knows it.
@@ -184,7 +185,7 @@ impl ClusterState {
 
     /// A log index or plan generation as nodes are told it: above all that they heard before a restore.
     pub fn position(&self, counter: u64) -> u64 {
-        let first = self.epoch.saturating_mul(POSITIONS_PER_EPOCH);
+        let first = self.epoch.saturating_mul(pomona_common::limits::POSITIONS_PER_EPOCH);
         first.saturating_add(counter)
     }
 

@@ -9,6 +9,7 @@ use pomona_common::model_versions::{ModelVersion, ModelVersions, TestLoad};
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
 
 use crate::planner::{Inventory, NodeInventory, RESERVE_DISK_BYTES, Rejected};
+use crate::planner::{is_unpublished, needs_operator};
 use crate::state::ClusterState;
 
 #[derive(Clone, Copy)]
@@ -101,7 +102,9 @@ impl<'a> Updates<'a> {
         let mut holders = BTreeMap::new();
         let mut is_on_shared = false;
         for (id, node) in self.inventory {
-            let is_holder = is_planned(id) && node.stored.iter().any(is_listed);
+            let is_holder = is_planned(id)
+                && node.stored.iter().any(is_listed)
+                && !self.awaits_operator(*id, node, &proposed.record);
             let spares_battery =
                 self.state.nodes.get(id).is_some_and(|record| node.spares_battery(record.role));
             if is_holder {
@@ -192,6 +195,14 @@ impl<'a> Updates<'a> {
         (is_earlier && !has_it).then_some((listed, &history.files))
     }
 
+    /// Whether a version stays off a rented node. An unpublished one follows only another such, which an operator has sent.
+    fn awaits_operator(&self, id: NodeId, node: &NodeInventory, version: &ModelRecord) -> bool {
+        let is_sent = |own: &ModelRecord| {
+            own.name == version.name && is_unpublished(self.state, self.inventory, &own.digests.weights)
+        };
+        needs_operator(self.state, self.inventory, id, version) && !node.stored.iter().any(is_sent)
+    }
+
     fn copy_to(
         &self,
         id: NodeId,
@@ -201,6 +212,9 @@ impl<'a> Updates<'a> {
     ) -> Option<VersionCopy> {
         let is_rented = self.state.nodes.get(&id)?.role == MachineRole::Rented;
         if (is_rented && self.state.clouds.is_private(&record.name)) || lacks_disk(node, record) {
+            return None;
+        }
+        if self.awaits_operator(id, node, record) {
             return None;
         }
         let serves = |other: &NodeInventory| {

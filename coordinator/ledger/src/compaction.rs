@@ -1,4 +1,4 @@
-//! Replaces the records of old months by their sums.
+//! Replaces the records of old months by their sums and an [archive](crate::archive).
 //!
 //! Sums are lines of a book, which ledgers copy like any other. A month is *compacted* while it has sums and no
 //! records. So a crash leaves it either whole or compacted, and another ledger's sums delete nothing.
@@ -64,7 +64,7 @@ impl Ledger {
         Ok(self.sizes()?.month_to_compact(Month::of(settled_s), self.max_bytes))
     }
 
-    /// Stores a month's sums, and then deletes its records. The other arguments are those of [`Ledger::summary`].
+    /// Stores a month's sums and its archive, and then deletes its records. The other arguments are those of [`Ledger::summary`].
     ///
     /// Returns false, and changes nothing, if the month has gained a record meanwhile.
     pub fn compact(
@@ -77,7 +77,13 @@ impl Ledger {
         let bytes = self.bytes_of_records(month)?;
         // Without the lock, so that new records are accepted meanwhile.
         let (summary, records) = self.sum_up(month, [self.facts()?, facts].concat(), cloud_prices, now_s)?;
-        self.replace_records(bytes, &Sums { coordinator: self.number, records, summary })
+        let archives = self.archive(month)?;
+        let is_replaced =
+            self.replace_records(bytes, &Sums { coordinator: self.number, records, summary })?;
+        if !is_replaced {
+            archives.iter().try_for_each(fs::remove_file)?;
+        }
+        Ok(is_replaced)
     }
 
     fn replace_records(&self, summed_bytes: u64, sums: &Sums) -> io::Result<bool> {

@@ -21,7 +21,7 @@ impl Ledger {
         Ok(self.months()?.into_iter().flat_map(of_month).chain([Book::Facts, Book::Steps]).collect())
     }
 
-    /// Measures the ledger, also for [`Ledger::full_folder`] and [`Ledger::filling_folder`].
+    /// Measures the ledger, also for [`Ledger::full_folder`].
     pub(crate) fn sizes(&self) -> io::Result<Sizes> {
         let mut sizes = Sizes::default();
         for book in self.books()? {
@@ -35,7 +35,7 @@ impl Ledger {
             }
         }
 
-        *self.level.lock() = sizes.level(self.today(), self.max_bytes);
+        *self.is_full.lock() = !sizes.takes(self.today(), self.today(), self.max_bytes);
         Ok(sizes)
     }
 

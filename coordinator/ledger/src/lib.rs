@@ -4,6 +4,7 @@
 //! converge in any order, and need no consensus. At its limit, a ledger replaces its oldest months by their sums.
 #![forbid(unsafe_code)]
 
+mod archive;
 mod compaction;
 mod context;
 mod files;

@@ -8,20 +8,6 @@ use crate::month::Month;
 pub(crate) const MAX_BYTES: u64 = 8 << 30;
 /// The newest months up to today that keep their records.
 const WHOLE_MONTHS: usize = 2;
-/// The room at which the first warning comes.
-const FIRST_MARGIN_PERCENT: u64 = 20;
-const MAX_LATER_MARGIN_PERCENT: u64 = 5;
-const WEEKS_A_MONTH: u64 = 4;
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Level {
-    #[default]
-    Roomy,
-    /// Near its limit, or above it until old months are compacted.
-    Filling,
-    /// Today's records are refused.
-    Full,
-}
 
 /// Bytes on disk.
 #[derive(Debug, Default)]
@@ -55,26 +41,6 @@ impl Sizes {
     pub(crate) fn month_to_compact(&self, today: Month, max_bytes: u64) -> Option<Month> {
         let old = self.months.range(..=today).rev().skip(WHOLE_MONTHS);
         old.map(|(month, _)| *month).min().filter(|_| self.total() >= max_bytes)
-    }
-
-    /// The room at which the warning comes. A ledger that compacts stays within a month of its limit, so it warns only
-    /// about a week before each compaction.
-    fn margin(&self, max_bytes: u64) -> u64 {
-        if self.sums == 0 {
-            return max_bytes * FIRST_MARGIN_PERCENT / 100;
-        }
-        let oldest = self.months.values().next().copied().unwrap_or(0);
-        (oldest / WEEKS_A_MONTH).min(max_bytes * MAX_LATER_MARGIN_PERCENT / 100)
-    }
-
-    pub(crate) fn level(&self, today: Month, max_bytes: u64) -> Level {
-        if !self.takes(today, today, max_bytes) {
-            Level::Full
-        } else if self.total() + self.margin(max_bytes) >= max_bytes {
-            Level::Filling
-        } else {
-            Level::Roomy
-        }
     }
 }
 
@@ -121,19 +87,5 @@ mod tests {
         assert_eq!(takes(&sizes(&[("2026-11", 900), ("2026-12", 99)])), [true; 4]);
         assert_eq!(takes(&sizes(&[("2031-05", 900)])), [true, true, true, false]);
         assert_eq!(takes(&sizes(&[("2026-12", 60), ("2027-01", 40)])), [true, false, false, true]);
-    }
-
-    #[test]
-    fn the_warning_comes_before_each_compaction_and_ends_after_it() {
-        let level = |bytes, sums| Sizes { sums, ..sizes(&[("2026-01", bytes)]) }.level(month("2027-01"), 100);
-
-        assert_eq!([level(79, 0), level(85, 1)], [Level::Roomy; 2]);
-        assert_eq!([level(80, 0), level(94, 1), level(500, 0)], [Level::Filling; 3]);
-        assert_eq!(sizes(&[("2027-01", 100)]).level(month("2027-01"), 100), Level::Full);
-
-        for (newer_bytes, expected) in [(91, Level::Roomy), (94, Level::Filling)] {
-            let small_months = Sizes { sums: 1, ..sizes(&[("2026-01", 4), ("2026-02", newer_bytes)]) };
-            assert_eq!(small_months.level(month("2027-01"), 100), expected);
-        }
     }
 }

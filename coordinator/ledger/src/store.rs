@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::latest::Latest;
 use crate::month::Month;
 use crate::records::{Fact, Record, TicketSetup};
-use crate::room::{Level, MAX_BYTES};
+use crate::room::MAX_BYTES;
 use crate::senders::{Attribution, SenderIndex};
 use crate::summary::{Summary, SummaryBuilder};
 
@@ -99,7 +99,7 @@ pub struct Ledger {
     pub(crate) open: Arc<Mutex<Vec<OpenBook>>>,
     latest: Arc<Mutex<Latest>>,
     /// As of the last [`Ledger::check_room`].
-    pub(crate) level: Arc<Mutex<Level>>,
+    pub(crate) is_full: Arc<Mutex<bool>>,
     /// As of the last [`Ledger::set_clock`].
     now_s: Arc<AtomicU64>,
     late_count: Arc<AtomicU64>,
@@ -155,7 +155,7 @@ impl Ledger {
             folder,
             open: Arc::default(),
             latest: Arc::default(),
-            level: Arc::default(),
+            is_full: Arc::default(),
             now_s: Arc::default(),
             late_count: Arc::default(),
         }
@@ -218,12 +218,7 @@ impl Ledger {
 
     /// The ledger's folder, if it refused today's usage when it was last measured. Reads no file.
     pub fn full_folder(&self) -> Option<&Path> {
-        (*self.level.lock() == Level::Full).then_some(&self.folder)
-    }
-
-    /// The same for a ledger that is near its limit, where it compacts old months.
-    pub fn filling_folder(&self) -> Option<&Path> {
-        (*self.level.lock() == Level::Filling).then_some(&self.folder)
+        self.is_full.lock().then_some(&self.folder)
     }
 
     /// The number of records that were refused for good since the last call, most of them too late for their compacted

@@ -24,8 +24,8 @@ use crate::{TypeConfig, journal};
 /// gates, the three of the keys, the audit log, the sets of fallbacks, the six collections of the clouds with their
 /// log, the sets of service levels, those of aliases, those of sampling overrides, the three collections of
 /// `Operators`, the two collections and the counter of `BatchBook`, the uses of tokens with the
-/// addresses to dial, the versions of models, former coordinators, sets of truncation and epoch, the stops, and the
-/// skipped numbers of coordinators.
+/// addresses to dial, the versions of models, former coordinators, sets of truncation and epoch, the stops, the
+/// skipped numbers of coordinators, and the unpublished weights with the ends of epochs.
 const ADDED: Added<'static> = &[
     (4, &[0; 4]),
     (5, &[0; 2]),
@@ -44,6 +44,7 @@ const ADDED: Added<'static> = &[
     (19, &[0; 4]),
     (20, &[0]),
     (22, &[0]),
+    (24, &[0; 2]),
 ];
 
 /// Encodes a state in the newest stored version.
@@ -333,6 +334,7 @@ mod tests {
             ))?,
             encode(&ClusterState::default().stops)?,
             encode(&ClusterState::default().skipped_coordinators)?,
+            encode(&(ClusterState::default().unpublished, ClusterState::default().epoch_ends))?,
         ];
         for ((version, added), empty) in ADDED.iter().zip(empty) {
             assert_eq!(**added, empty[1..], "what version {version} added");

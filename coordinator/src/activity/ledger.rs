@@ -43,10 +43,6 @@ impl AsyncLedger {
         self.ledger.full_folder().map(|folder| folder.display().to_string())
     }
 
-    pub(crate) fn filling_folder(&self) -> Option<String> {
-        self.ledger.filling_folder().map(|folder| folder.display().to_string())
-    }
-
     pub(crate) fn take_late_count(&self) -> u64 {
         self.ledger.take_late_count()
     }

@@ -113,7 +113,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }
         | NoOp | GiveBatchesToCoordinator(_) | BeginEpoch { .. } | ReadmitNode { .. }
-        | SkipCoordinatorNumbers { .. } | CapUses { .. } | Audited(_) => ("other", none(), none()),
+        | SkipCoordinatorNumbers { .. } | CapUses { .. } | MarkUnpublished(_) | Audited(_) => ("other", none(), none()),
     }
 }
 

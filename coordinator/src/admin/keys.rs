@@ -8,6 +8,7 @@ use pomona_admin::batches::Removal;
 use pomona_admin::keys::{
     self as api, ChangedKey, CreatedKey, Key, KeyUse, NewKey, RotatedKey, Rotation, TermsChange,
 };
+use pomona_admin::withdrawal::Withdrawal;
 use pomona_admin::{Changed, ErrorCode, misspelling_of, unknown_name};
 use pomona_clocks::{settled_s, wall_s};
 use pomona_common::Aliases;
@@ -19,7 +20,8 @@ use pomona_keys::KeySecret;
 
 use super::batches::remove_owner;
 use super::{
-    Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable, write,
+    Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable,
+    withdrawal, write,
 };
 use crate::random;
 
@@ -158,7 +160,7 @@ async fn rotate(
     admin: AdminCaller,
     [key]: [String; 1],
     rotation: Rotation,
-) -> Result<RotatedKey, AdminError> {
+) -> Result<Withdrawal<RotatedKey>, AdminError> {
     let (state, id) = find(&admin, &key).await?;
     let secret = KeySecret::new(id, random().map_err(unavailable)?);
     let now_s = wall_s();
@@ -173,14 +175,16 @@ async fn rotate(
         return Err(conflict(format!("this key has expired: first {how}")));
     }
     write_secret(&admin, command, &secret).await?;
-    Ok(RotatedKey { id, name: record.name.clone(), secret: secret.to_string(), expires_s: record.expires_s })
+    let rotated =
+        RotatedKey { id, name: record.name.clone(), secret: secret.to_string(), expires_s: record.expires_s };
+    Ok(withdrawal::of_key(&admin, &state, rotated).await)
 }
 
 async fn change(
     admin: AdminCaller,
     [key]: [String; 1],
     change: TermsChange,
-) -> Result<ChangedKey, AdminError> {
+) -> Result<Withdrawal<ChangedKey>, AdminError> {
     let (state, id) = find(&admin, &key).await?;
     let record = &state.keys.keys[&id];
     let ends_s = change.ends_in_s.map(|life_s| wall_s().saturating_add(life_s));
@@ -193,12 +197,14 @@ async fn change(
         None => Command::ChangeKey { id, terms },
     };
     let Changed { changed } = write(&admin, command).await?;
-    Ok(ChangedKey { changed, expires_s: ends_s.or(record.expires_s), missing_models })
+    let changed = ChangedKey { changed, expires_s: ends_s.or(record.expires_s), missing_models };
+    Ok(withdrawal::of_key(&admin, &state, changed).await)
 }
 
-async fn revoke(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Removal, AdminError> {
-    let (_, id) = find(&admin, &key).await?;
-    remove_owner(&admin, BatchOwner::Key(id), Command::RevokeKey(id)).await
+async fn revoke(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Withdrawal<Removal>, AdminError> {
+    let (state, id) = find(&admin, &key).await?;
+    let removal = remove_owner(&admin, BatchOwner::Key(id), Command::RevokeKey(id)).await?;
+    Ok(withdrawal::of_key(&admin, &state, removal).await)
 }
 
 async fn list(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Vec<Key>, AdminError> {

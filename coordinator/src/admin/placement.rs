@@ -7,6 +7,7 @@ use pomona_admin::placement::{
     self as api, Explanation, Holder, KeepSetting, MoveAction, Moves, NodeVerdict, PastPlan, Plan,
     PlannedModel, Policy, PolicyChange, Privacy, ReplicasSetting, VerdictKind,
 };
+use pomona_admin::withdrawal::{Unconfirmed, Withdrawal};
 use pomona_admin::{Changed, unknown_name};
 use pomona_clocks::wall_s;
 use pomona_common::{MachineRole, ModelName, NodeId};
@@ -181,14 +182,20 @@ async fn set_private(
     admin: AdminCaller,
     [name]: [String; 1],
     privacy: Privacy,
-) -> Result<Changed, AdminError> {
+) -> Result<Withdrawal<Changed>, AdminError> {
     let state = current(&admin).await?;
     let private = privacy.private;
     // The mark outlasts a model's removal, and can still be taken off.
     let marked = state.clouds.private.iter().filter(|_| !private);
     let model = model_named(state.catalogue.keys().chain(marked), &name).map_err(conflict)?;
     keeps_private(&state, (&model, private), &state.placement.policy(&model)).map_err(bad_request)?;
-    write(&admin, Command::SetPrivate { model, private }).await
+    let outcome = write(&admin, Command::SetPrivate { model: model.clone(), private }).await?;
+    let unconfirmed = if private {
+        super::withdrawal::of_model(&admin, &state, &model).await
+    } else {
+        Unconfirmed::default()
+    };
+    Ok(Withdrawal { outcome, unconfirmed })
 }
 
 /// Refuses a policy that needs rented machines for a private model.

@@ -96,7 +96,7 @@ async fn whole(admin: &AdminCaller) -> Status {
         team: Some(team_endpoint(admin)),
         length_refusals: backend.length_refusals(),
         full_ledger: admin.peers.ledger().full_folder(),
-        filling_ledger: admin.peers.ledger().filling_folder(),
+        unpublished: crate::nodes::unpublished::kept_off_rented(&state, sessions),
         busiest_caller: busiest_caller::find(admin, &state),
         removed_but_running: admin.peers.removed_but_running(),
         nodes_ahead: nodes_ahead(replica, sessions),

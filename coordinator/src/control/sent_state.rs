@@ -18,12 +18,15 @@ use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::readiness::is_team_ready;
 use crate::nodes::rented::{is_of_team, is_rented, may_dial, may_know};
 use crate::nodes::sessions::Sessions;
+use crate::nodes::unpublished::known_marks;
 use crate::settings::agreed_names;
 
 /// Versions and values that the node has.
 #[derive(Default)]
 pub(crate) struct SentState {
     epoch: u64,
+    /// The epoch of this coordinator's backup, if it was restored and no later one had begun when the session began.
+    restored_epoch: Option<u64>,
     generation: Option<u64>,
     /// Log index at the last look at the node's report.
     checked_index: u64,
@@ -46,6 +49,10 @@ pub(crate) struct SentState {
 }
 
 impl SentState {
+    pub(crate) fn new(restored_epoch: Option<u64>) -> Self {
+        Self { restored_epoch, ..Self::default() }
+    }
+
     /// Messages with what has changed since the last call.
     pub(crate) fn updates(
         &mut self,
@@ -90,7 +97,13 @@ impl SentState {
                 updates.push(CoordinatorMessage::Draining { applied, is_draining });
             }
             updates.extend(self.kept(state, node, applied));
-            updates.extend(self.keys.updates(state, node, applied));
+            // A node would take a restored list in its own epoch for revocations, so only one without a list accepts it.
+            let is_restored = self.restored_epoch == Some(state.epoch);
+            updates.extend(self.keys.updates(
+                state,
+                node,
+                if is_restored { state.position(0) } else { applied },
+            ));
         }
         let peers = || state.nodes.keys().filter(|peer| may_dial(state, **peer, node));
         if !self.members.iter().eq(peers()) {
@@ -136,7 +149,7 @@ impl SentState {
             return None;
         }
         let epoch = state.epoch;
-        *self = Self { epoch, ..Self::default() };
+        *self = Self { epoch, ..Self::new(self.restored_epoch) };
         Some(CoordinatorMessage::Epoch { epoch, sets: agreed_names(state).collect() })
     }
 
@@ -212,6 +225,7 @@ impl SentState {
             copies: copies.unwrap_or_default(),
             timed: Some(timed.map(|(model, _)| model.clone()).collect()),
             withheld,
+            unpublished: known_marks(state, &backend.sessions, node),
             lacks_models: !is_team_ready(state, &backend.sessions),
             // A restored machine's node has no record of keys that were all revoked before the backup.
             has_keys: !state.keys.keys.is_empty() || backend.access().has_known_key(),

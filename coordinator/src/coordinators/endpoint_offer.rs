@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct EndpointOffer {
-    /// Whether other machines reach it. A closed one is described as `listen --http --tls` would leave it.
+    /// Whether other machines reach it. A closed one is described as `listen --http` would leave it.
     pub(crate) is_open: bool,
     /// The URL without `/v1`, by a name that the certificate covers.
     pub(crate) origin: String,

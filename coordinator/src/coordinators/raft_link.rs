@@ -223,7 +223,7 @@ async fn answer(
     Ok(())
 }
 
-/// As `pomona listen --http` here. It never turns TLS off.
+/// As `pomona listen --http` here. A closed endpoint opens with TLS, and `has_tls` also changes an open one.
 pub(crate) async fn open_endpoint(admin: &Client, has_tls: bool) -> Result<String, String> {
     let request = ListenRequest { listener: Listener::Http, network: true, tls: has_tls.then_some(true) };
     let opened = admin.call_path(&LISTEN, LISTEN.route.path, &request).await;

@@ -107,6 +107,7 @@ impl CoordinatorBackend {
     ) -> Result<GenerationStream, Failure> {
         // A node speaks only for its own machine.
         request.hints.origin.take_if(|origin| *origin != node);
+        request.hints.ingress.take_if(|ingress| *ingress != node);
         let span = tracing::error_span!(
             "request",
             id = %request.id,

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::{CoordinatorError, state_error};
 
-/// Stays until the epoch is committed, because the log forgets sooner that it was a copy.
+/// Holds the backup's epoch. It stays until the next one is committed, because the log forgets sooner that it was a copy.
 const DUE_MARKER: &str = "epoch-due";
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ pub(crate) fn note_restore(replica: &Replica) -> Result<(), CoordinatorError> {
         return Ok(());
     }
     let marker = replica.folder().join(DUE_MARKER);
-    durable::write(&marker, "").map_err(state_error(&marker))
+    durable::write(&marker, replica.known().epoch.to_string()).map_err(state_error(&marker))
 }
 
 /// Whether the state may ever have been set back.
@@ -56,6 +56,21 @@ pub(crate) fn was_restored(replica: &Replica) -> bool {
 /// Whether this coordinator was restored, and the cluster has not begun the new epoch yet.
 pub(crate) fn is_due(replica: &Replica) -> bool {
     replica.folder().join(DUE_MARKER).exists()
+}
+
+/// The epoch that a restored coordinator is still in.
+pub(crate) fn of_backup(replica: &Replica) -> Option<u64> {
+    fs::read_to_string(replica.folder().join(DUE_MARKER)).ok()?.parse().ok()
+}
+
+/// Waits a moment for an epoch that is due. Nodes compare their keys with the end of the last one, which a change would move.
+pub(crate) async fn await_beginning(replica: &Replica) {
+    let begun = async {
+        while is_due(replica) {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    let _ = tokio::time::timeout(10 * RETRY_DELAY, begun).await;
 }
 
 /// Whether machines that joined after the backup may still be about to return.

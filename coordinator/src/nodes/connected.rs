@@ -11,7 +11,7 @@ use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Class, MachineRole, ModelRecord, Request, limits};
+use pomona_common::{CacheScope, Class, MachineRole, ModelRecord, Request, limits};
 use pomona_decide::dispatch::{InFlightRequests, RequestKind};
 use pomona_decide::{Presence, presence};
 use pomona_link::Session;
@@ -55,7 +55,7 @@ struct SoftState {
     snapshot: Arc<Snapshot>,
     in_flight: InFlightRequests,
     /// KV that it may fetch for requests in flight.
-    kv_requests: Vec<Arc<KvRequest>>,
+    kv_requests: Vec<Arc<(KvRequest, CacheScope)>>,
     /// When this coordinator's latest requests other than batch ended there.
     ends: VecDeque<Instant>,
 }
@@ -153,11 +153,11 @@ impl Connected {
         Some(SocketAddr::new(ip, port))
     }
 
-    /// Whether this coordinator has given it a request that may fetch this KV. True once for each such request.
-    pub(crate) fn take_kv_request(&self, request: &KvRequest) -> bool {
+    /// The scope of a request that this coordinator has given it, and that may fetch this KV. Each is found once.
+    pub(crate) fn take_kv_request(&self, request: &KvRequest) -> Option<CacheScope> {
         let requests = &mut self.soft().kv_requests;
-        let index = requests.iter().position(|given| **given == *request);
-        index.map(|index| requests.swap_remove(index)).is_some()
+        let index = requests.iter().position(|given| given.0 == *request);
+        index.map(|index| requests.swap_remove(index).1)
     }
 
     /// Requests other than batch that have ended there, and that its report may still count.
@@ -192,7 +192,7 @@ impl Connected {
 pub(crate) struct InFlight {
     connected: Arc<Connected>,
     kind: RequestKind,
-    kv_request: Option<Arc<KvRequest>>,
+    kv_request: Option<Arc<(KvRequest, CacheScope)>>,
     is_granted: bool,
 }
 
@@ -210,7 +210,7 @@ impl InFlight {
 
     /// Lets the node fetch a request's KV while it runs.
     pub(crate) fn vouching_for(mut self, request: &Request) -> Self {
-        self.kv_request = KvRequest::of(request).map(Arc::new);
+        self.kv_request = KvRequest::of(request).map(|kv| Arc::new((kv, request.cache_scope())));
         self.connected.soft().kv_requests.extend(self.kv_request.clone());
         self
     }

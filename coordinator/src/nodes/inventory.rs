@@ -17,7 +17,7 @@ pub(crate) fn inventory(sessions: &Sessions) -> Inventory {
 
 fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Option<NodeInventory> {
     let snapshot = connected.snapshot();
-    Some(NodeInventory::of(NodeSessionView {
+    let mut node = NodeInventory::of(NodeSessionView {
         is_far: connected.session.is_far(),
         report: snapshot.report.as_ref()?,
         report_age: connected.report_age(),
@@ -31,7 +31,9 @@ fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Opt
         audience: snapshot.audience,
         joules_per_token: sessions.collector.joules_per_token(id),
         copy_on_demand: sessions.copy_on_demand,
-    }))
+    });
+    node.unpublished.extend(sessions.unstored_marks.lock().iter().cloned());
+    Some(node)
 }
 
 /// Signals for the ladder from the nodes that have reported.

@@ -39,6 +39,8 @@ pub(crate) struct Sessions {
     pub(crate) copy_on_demand: bool,
     pub(crate) last_copy_orders: LastCopyOrders,
     pub(crate) version_orders: VersionOrders,
+    /// Weights that the team's nodes have reported as not public, until the cluster has stored that. They outlast a session.
+    pub(super) unstored_marks: Mutex<BTreeSet<String>>,
     /// By node, also while it is away. Locked before the sessions.
     pub(super) order_books: Mutex<BTreeMap<NodeId, OrderBook>>,
 }

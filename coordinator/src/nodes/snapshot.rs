@@ -20,6 +20,8 @@ use pomona_common::{Audience, Failure, KnobSet, ModelDigests, ModelName, ModelRe
 use pomona_decide::dispatch::{PEOPLE_MEMORY, shows_people};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
+/// Twice a SHA-256 in hex.
+const MAX_DIGEST_CHARS: usize = 128;
 
 /// The latest message of each kind. `None` is what the node has not reported.
 #[derive(Debug, Clone, Default)]
@@ -206,6 +208,8 @@ impl Snapshot {
         facts.dormant.retain(|model| self.stored_as(model).is_some());
         facts.hub_models.retain(|model| self.stored_as(model).is_some());
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
+        let digests = facts.unpublished.into_iter().filter(|digest| digest.len() <= MAX_DIGEST_CHARS);
+        facts.unpublished = digests.take(2 * limits::MODELS).collect();
         if facts.keys_position != self.facts.keys_position {
             self.keys_position_since = Some(Instant::now());
         }

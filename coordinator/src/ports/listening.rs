@@ -102,10 +102,10 @@ pub fn store_listen_choice(config: &Config, request: ListenRequest) -> io::Resul
 }
 
 fn marker(config: &Config, listener: Listener) -> PathBuf {
-    authority_folder(config).join(match listener {
-        Listener::Quic => "listen-quic",
-        Listener::Http => "listen-http",
-    })
+    match listener {
+        Listener::Quic => authority_folder(config).join("listen-quic"),
+        Listener::Http => config.state_folder().open_endpoint_marker(),
+    }
 }
 
 /// The same port on the network or on loopback; unchanged if it is there already.
@@ -279,7 +279,9 @@ impl Bound {
             Listener::Http => self.http_address,
         };
         let to = scoped(from, request.network);
-        let tls = request.tls.filter(|_| matches!(request.listener, Listener::Http));
+        let opens = request.network && to != from;
+        let tls =
+            request.tls.or(opens.then_some(true)).filter(|_| matches!(request.listener, Listener::Http));
         if to != from {
             self.check(request)?;
         }

@@ -23,7 +23,7 @@ const INHERIT_TIMEOUT: Duration = Duration::from_secs(60);
 const INHERIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const CLOSED: &str =
-    "It works once `pomona listen --http --tls` on the coordinator's machine has opened the endpoint.";
+    "It works once `pomona listen --http` on the coordinator's machine has opened the endpoint.";
 const PLAIN: &str =
     "Traffic is not encrypted. After `pomona listen --http --tls`, rotate the key for a new invitation.";
 const OWN_CERTIFICATE: &str = "It has no root certificate: your colleague's machine has to trust yours.";
@@ -109,7 +109,7 @@ pub(crate) async fn inherit(folder: PathBuf, is_laptop: bool, replica: Replica, 
     }
 
     if !is_laptop && let Err(why) = open_like_peers(&replica, &peers).await {
-        tracing::warn!(why, "the team's endpoint stays closed here: run `pomona listen --http --tls`");
+        tracing::warn!(why, "the team's endpoint stays closed here: run `pomona listen --http`");
     }
     if let Err(error) = coordinator_credentials::mark_started(&folder) {
         tracing::warn!(%error, "cannot record this coordinator's first start");
@@ -144,7 +144,7 @@ async fn open_like_peers(replica: &Replica, peers: &Peers) -> Result<(), String>
 }
 
 impl Facts {
-    /// An endpoint opens only after its first key exists, so a closed one counts as `listen --http --tls` will leave it.
+    /// An endpoint opens only after its first key exists, so a closed one counts as `listen --http` will leave it.
     fn gather((listens, has_tls): (SocketAddr, bool), tls: &TlsConfig) -> Self {
         let is_open = !listens.ip().is_loopback();
         let listens = if is_open { listens } else { (Ipv4Addr::UNSPECIFIED, listens.port()).into() };

@@ -8,7 +8,7 @@ use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket, KvVerdic
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_decide::{ClusterState, KvRefusal, KvTransfer};
 
-use crate::nodes::rented::may_dial;
+use crate::nodes::rented::{is_rented, may_dial};
 use crate::nodes::sessions::Sessions;
 use crate::random;
 
@@ -42,15 +42,18 @@ async fn grant(
     state: &ClusterState,
     sessions: &Sessions,
     target: NodeId,
-    request: KvRequest,
+    mut request: KvRequest,
 ) -> Result<KvVerdict, String> {
     let connected = |node| sessions.get(node).ok_or_else(|| KvRefusal::Absent(node).to_string());
     let (source, asker) = (connected(request.source)?, connected(target)?);
     // Otherwise it came from the node's own endpoint, or from another coordinator.
-    let was_dispatched = asker.take_kv_request(&request);
-    let claimant = (!was_dispatched).then_some(target);
+    let dispatched = asker.take_kv_request(&request);
+    let claimant = dispatched.is_none().then_some(target);
     if let Some(refusal) = refusal(state, sessions, &request, claimant, target) {
         return Err(refusal.to_string());
+    }
+    if let Some(scope) = dispatched.filter(|_| is_rented(state, target)) {
+        request.salt = scope.number();
     }
     let ticket =
         KvTicket { nonce: random().map_err(|error| error.to_string())?, source: request.source, target };

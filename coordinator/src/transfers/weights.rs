@@ -20,6 +20,7 @@ use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
 use crate::nodes::rented::may_know;
 use crate::nodes::sessions::{Sessions, refusal};
+use crate::nodes::unpublished::awaits_operator;
 
 /// Chunks relayed at once for all nodes: at most 64 MiB in flight.
 const MAX_RELAYED_CHUNKS: usize = 16;
@@ -391,6 +392,10 @@ impl WeightsRelay {
         }
         let updates = self.sessions.version_orders.of(asker, &state, || inventory(&self.sessions));
         let update = updates.iter().find(|copy| copy.record.name == *model);
+        // An update is ordered only where it may go.
+        if update.is_none() && awaits_operator(&state, &self.sessions, asker, model) {
+            return BTreeMap::new();
+        }
         let mut nodes = self.sessions.all();
         nodes.retain(|id, node| {
             let has_it = match update {

@@ -496,7 +496,7 @@ fn manifest() -> Manifest {
 fn hub_origin() -> HubOrigin {
     let paths = [("model.safetensors".to_owned(), "4bit/model.safetensors".to_owned())].into();
     let commits = vec![HubCommit { repository: model().name, commit: "c".repeat(40), paths }];
-    HubOrigin { commits, endpoint: None }
+    HubOrigin { commits, ..HubOrigin::default() }
 }
 
 fn guard_and_tuning_messages() -> Vec<Vec<u8>> {

@@ -186,10 +186,16 @@ pub fn disk_free(path: &Path) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Whether this machine has a battery of its own, and so is a laptop. A script of readings replaces the answer.
-pub fn has_battery(script: Option<&Path>) -> bool {
+/// Whether this machine has a battery of its own, and so is a laptop; `None` if `pmset` fails. A script of readings
+/// replaces the answer.
+pub fn battery(script: Option<&Path>) -> Option<bool> {
     let of_host = || if is_macos() { tools::has_battery() } else { system::has_battery() };
-    Script::read(script).has_battery().unwrap_or_else(of_host)
+    Script::read(script).has_battery().or_else(of_host)
+}
+
+/// As [`battery`], with a second try. An unknown machine counts as a laptop, which is given less of other people's data.
+pub fn has_battery(script: Option<&Path>) -> bool {
+    battery(script).or_else(|| battery(script)).unwrap_or(true)
 }
 
 /// Minutes without input after which a Mac sleeps; 0 for never, `None` elsewhere.

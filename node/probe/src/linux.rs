@@ -249,12 +249,13 @@ pub(crate) fn name(pid: u32) -> String {
 }
 
 /// A battery that powers the machine, not a mouse.
-pub(crate) fn has_battery() -> bool {
+#[expect(clippy::unnecessary_wraps, reason = "macOS may not know")]
+pub(crate) fn has_battery() -> Option<bool> {
     let supplies = fs::read_dir("/sys/class/power_supply").into_iter().flatten();
-    supplies.filter_map(Result::ok).any(|supply| {
+    Some(supplies.filter_map(Result::ok).any(|supply| {
         let read = |name: &str| fs::read_to_string(supply.path().join(name)).unwrap_or_default();
         read("type").trim() == "Battery" && read("scope").trim() != "Device"
-    })
+    }))
 }
 
 /// The name of this start of the system.

@@ -56,8 +56,8 @@ pub(crate) fn power_supply() -> Option<PowerSupply> {
     pmset::power_supply(&output("pmset", &["-g", "batt"])?)
 }
 
-pub(crate) fn has_battery() -> bool {
-    power_supply().is_some_and(|supply| supply.has_battery)
+pub(crate) fn has_battery() -> Option<bool> {
+    power_supply().map(|supply| supply.has_battery)
 }
 
 /// By `lsof`, which comes with the system: there is no other public way.

@@ -1,6 +1,6 @@
 //! Describes how a sequence uses the prefix cache, depending on its request's task (generation, embedding and so on).
 
-use pomona_common::{ModelName, Request, Task};
+use pomona_common::{CacheScope, ModelName, Request, Task};
 
 use crate::image_span::ImageSpan;
 use crate::kv_cache::Prompt;
@@ -8,8 +8,8 @@ use crate::kv_cache::Prompt;
 /// How a sequence uses the prefix cache. The default suits an ordinary generation request.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Caching {
-    /// Only sequences with the same salt share prefixes.
-    pub salt: u64,
+    /// Only sequences with the same scope share prefixes.
+    pub scope: CacheScope,
     /// Lengths of the prompt's prefixes that later prompts are expected to share, such as the system prompt. See
     /// [`pomona_common::Hints::boundaries`].
     pub boundaries: Vec<u32>,
@@ -20,6 +20,8 @@ pub struct Caching {
     /// Whether every position of the prompt is computed, even if it is cached.
     pub computes_whole_prompt: bool,
     pub follow_up: FollowUp,
+    /// See [`pomona_common::Hints::stays_off_disk`].
+    pub stays_off_disk: bool,
 }
 
 /// Whether a later prompt will continue a sequence, and so whether its KV is worth keeping.
@@ -48,12 +50,13 @@ impl Caching {
         };
         let span = |image| ImageSpan::of(image, &request.prompt);
         Self {
-            salt: request.cache_salt,
+            scope: request.cache_scope(),
             boundaries: request.hints.boundaries.clone(),
             is_first_turn: request.hints.is_first_turn,
             images: request.images.iter().map(span).collect(),
             computes_whole_prompt: !request.task.reads_cache(),
             follow_up,
+            stays_off_disk: request.hints.stays_off_disk,
         }
     }
 
@@ -64,7 +67,7 @@ impl Caching {
     pub(crate) fn prompt<'a>(&'a self, model: &'a ModelName, tokens: &'a [u32]) -> Prompt<'a> {
         Prompt {
             model,
-            salt: self.salt,
+            scope: self.scope,
             tokens,
             boundaries: &self.boundaries,
             images: &self.images,

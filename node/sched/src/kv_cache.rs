@@ -6,7 +6,7 @@
 //! | slab | One allocation with one or more rows of equal capacity. |
 //! | recurrent state | The fixed-size state of a Mamba-style or linear-attention layer, valid for one position only. |
 //! | checkpoint | A snapshot of a row's recurrent states and sliding windows, which cannot simply be truncated. |
-//! | salt | A key that isolates the prefixes of different tenants. |
+//! | scope | The requests that may share prefixes: one API key's, or one machine's without a key. |
 //! | reserve | The part of the budget that is set aside for the vision tower (the image encoder). |
 //! | warm, cold | A cached row is warm until its expiry time (`Row::expiry`), and cold afterwards. |
 //! | spared | A user's cached row that batch sequences must not evict; see `sparing.rs`. |
@@ -14,7 +14,7 @@
 //! Short rows run in shared slabs: a cached prefix is copied in at admission, and the row is copied out for caching
 //! when its sequence ends. `groups.rs` handles short rows with recurrent states. A long row has a slab of its own,
 //! which becomes the cache entry when the sequence ends and is reused in place by the conversation's next turn. A
-//! prompt can copy its prefix from any row with the same model and salt, running or cached.
+//! prompt can copy its prefix from any row with the same model and scope, running or cached.
 
 mod checkpoints;
 mod disk;
@@ -27,7 +27,7 @@ mod sparing;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::{CacheScope, ModelName};
 
 use crate::kv_pool::{KvOp, KvPool, KvSlot, RowId, SlabId};
 use crate::row_cost::{CAPACITY_STEP, RowCost};
@@ -108,8 +108,8 @@ struct Model {
     cost: RowCost,
     /// The model's [`usable_context`] under the current budget.
     longest: u32,
-    /// The salt and leading tokens of each recent prompt, used to detect prefixes that several prompts share.
-    history: VecDeque<(u64, Vec<u32>)>,
+    /// The scope and leading tokens of each recent prompt, used to detect prefixes that several prompts share.
+    history: VecDeque<(CacheScope, Vec<u32>)>,
 }
 
 /// The KV rows and checkpoints of all models. Invariant: nothing is allocated beyond the budget. Times are monotonic,
@@ -297,7 +297,7 @@ impl KvCache {
         let row = &self.rows[&id];
         let (model, cost, from, tokens) = (row.model.clone(), row.cost, row.slot, row.len());
         let covers = |other: &Row| {
-            let is_peer = !other.is_running && other.is_in_scope(&model, row.salt);
+            let is_peer = !other.is_running && other.is_in_scope(&model, row.scope);
             is_peer && other.tokens.starts_with(&row.tokens) && other.reusable(tokens) == tokens
         };
         if self.rows.values().any(covers)

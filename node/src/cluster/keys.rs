@@ -13,8 +13,9 @@ use pomona_api::{Access, Tenancy};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
+use pomona_common::protocol::revived_keys::RevivedKeys;
 use pomona_common::{ClusterId, MachineRole, Pools};
-use pomona_keys::KeyCache;
+use pomona_keys::{KeyCache, Withdrawals};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +40,8 @@ struct OnDisk {
     cluster: Option<ClusterId>,
     learned: KeyCache,
     #[serde(default)]
+    withdrawals: Withdrawals,
+    #[serde(default)]
     required_by: BTreeSet<u64>,
     #[serde(default)]
     has_known_key: bool,
@@ -48,6 +51,7 @@ struct OnDisk {
 struct KeyState {
     cluster: Option<ClusterId>,
     learned: KeyCache,
+    withdrawals: Withdrawals,
     /// Coordinators that require keys. Only rented nodes are told.
     required_by: BTreeSet<u64>,
     path: PathBuf,
@@ -92,6 +96,7 @@ impl Keys {
         let kept = KeyState {
             cluster,
             learned: on_disk.learned,
+            withdrawals: on_disk.withdrawals,
             required_by: on_disk.required_by,
             path,
             is_written: true,
@@ -125,6 +130,12 @@ impl Keys {
         read(&self.kept().learned)
     }
 
+    /// The keys that a restore has brought back.
+    pub(crate) fn revived(&self) -> RevivedKeys {
+        let kept = self.kept();
+        kept.withdrawals.revived(&kept.learned)
+    }
+
     /// Waits until a key or the role has changed since the last call. Only one task may call it.
     pub(crate) async fn changed(&self) {
         self.changes.notified().await;
@@ -138,14 +149,16 @@ impl Keys {
     /// Records what a coordinator says of keys.
     pub(crate) fn learn(&self, message: CoordinatorMessage) {
         let mut kept = self.kept();
-        let learned = &mut kept.learned;
+        let KeyState { learned, withdrawals, .. } = &mut *kept;
         let is_new = match message {
             CoordinatorMessage::Keys { applied, ids, role } => {
+                withdrawals.observe_list(learned, (applied, &ids, role), wall_s());
                 let is_new = learned.learn_keys(applied, &ids, role);
                 self.access.learn(|ring| learned.fill(ring));
                 is_new
             }
             CoordinatorMessage::Key { applied, id, record } => {
+                withdrawals.observe_key(learned, applied, id, &record);
                 let is_new = learned.learn_key(applied, id, *record);
                 self.access.learn(|ring| learned.fill_key(ring, id));
                 is_new
@@ -236,6 +249,7 @@ impl Keys {
         let on_disk = || OnDisk {
             cluster: kept.cluster,
             learned: kept.learned.clone(),
+            withdrawals: kept.withdrawals.clone(),
             required_by: kept.required_by.clone(),
             has_known_key: self.access.has_known_key(),
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use pomona_admin::Client;
 use pomona_admin::tls::{CERTIFY, CertificateRequest};
-use pomona_cluster_config::{Config, HttpEndpoint, TlsSource};
+use pomona_cluster_config::{Config, HttpEndpoint, TlsRecord, TlsSource};
 use pomona_common::NodeId;
 use pomona_link::Authority;
 use pomona_link::https::{Tls, TlsError};
@@ -17,6 +17,12 @@ const NO_CLUSTER_ANY_MORE: &str = "this endpoint served TLS, and its machine is 
 /// The file with the certificate that a coordinator issued. It is deleted with the membership.
 pub fn issued_certificate(config: &Config) -> PathBuf {
     config.state_folder().membership().join("https.pem")
+}
+
+/// The port of the node's endpoint, if that serves plain HTTP to the network.
+pub(crate) fn plain_port(config: &Config) -> Option<u16> {
+    let is_plain = !config.node_http.ip().is_loopback() && config.tls.source_of(HttpEndpoint::Node).is_none();
+    is_plain.then(|| config.node_http.port())
 }
 
 /// `authority` is there on a coordinator's machine, and `machine` is that machine's name.
@@ -45,10 +51,12 @@ pub(crate) fn start(
         files => files?,
     };
     let is_member = config.state_folder().has_joined();
+    let is_default = !is_configured && config.tls.record(HttpEndpoint::Node) == Some(&TlsRecord::Default);
     let tls = match (files, authority) {
         (Some(tls), _) => tls,
         (None, Some(authority)) => Tls::from_authority(authority, pomona_probe::certified_names(&machine))?,
-        (None, None) if is_member => from_coordinator(config, node),
+        // Without a certificate the network gets no answer, and this machine's own clients still do.
+        (None, None) if is_member || is_default => from_coordinator(config, node),
         (None, None) if is_configured => return Err(TlsError::NotIssued(NO_CLUSTER.into())),
         (None, None) if config.node_http.ip().is_loopback() => {
             tracing::warn!("this machine is in no cluster: its endpoint on loopback has no TLS for now");

@@ -1,14 +1,14 @@
 //! The HTTP client of downloads: its routes, redirects, trusted authorities and timeouts.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Once;
 use std::time::Duration;
 
 use pomona_upstream::trusted_roots;
-use ureq::Body;
 use ureq::http::{Response, Uri};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::{Body, ProxyProtocol};
 
 use super::proxies::{NamedProxy, Proxies};
 
@@ -38,9 +38,6 @@ impl Failure {
     fn of(error: &ureq::Error, route: Option<&NamedProxy>) -> Self {
         let (problem, advice) = match route {
             None => (error.to_string(), CHECK_NETWORK),
-            Some(named) if named.is_socks() => {
-                (format!("{error}, without {named}"), "SOCKS is not supported, so name an HTTP proxy there")
-            }
             Some(named) => {
                 (format!("{error}, through {named}"), "check that proxy or list the host in NO_PROXY")
             }
@@ -48,7 +45,7 @@ impl Failure {
         // rustls's error arrives wrapped in several ways.
         let (advice, kind) = match error {
             _ if problem.contains("UnknownIssuer") => (
-                "install the CA certificate of that server or of your network's proxy, or name it in SSL_CERT_FILE",
+                "name the CA certificate of that server or of your network's proxy in SSL_CERT_FILE, or trust it in the System keychain and restart Pomona",
                 FailureKind::Lasting,
             ),
             _ if problem.contains(LOGIN_REFUSED) => {
@@ -63,9 +60,9 @@ impl Failure {
 
 pub(super) struct Agent {
     proxies: Proxies,
-    tls: TlsConfig,
-    /// One pool of connections for each proxy's variable, and one without a proxy.
-    pools: RefCell<BTreeMap<Option<&'static str>, ureq::Agent>>,
+    tls: OnceCell<TlsConfig>,
+    /// Pools of connections by their proxy's variable, if any, and by whether they speak TLS.
+    pools: RefCell<BTreeMap<(Option<&'static str>, bool), ureq::Agent>>,
     /// Servers that answered only by their last route, which spares each later request a timeout.
     detoured: RefCell<BTreeSet<String>>,
     /// Proxies that have refused their login, by their variables. They are not asked again.
@@ -79,14 +76,9 @@ impl Agent {
         if let Some(name) = proxies.invalid.first() {
             WARNING.call_once(|| tracing::warn!("{name} is not the URL of a proxy, and is ignored"));
         }
-        let roots: RootCerts =
-            trusted_roots().iter().map(|root| Certificate::from_der(root).to_owned()).into();
         Self {
             proxies,
-            tls: TlsConfig::builder()
-                .unversioned_rustls_crypto_provider(pomona_link::crypto_provider())
-                .root_certs(roots)
-                .build(),
+            tls: OnceCell::new(),
             pools: RefCell::default(),
             detoured: RefCell::default(),
             refusals: RefCell::default(),
@@ -130,7 +122,7 @@ impl Agent {
                 return Err(refusal);
             }
 
-            let mut request = self.pool(route)?.get(uri);
+            let mut request = self.pool(route, uri)?.get(uri);
             if let Some(token) = token {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
@@ -165,26 +157,30 @@ impl Agent {
         failure
     }
 
-    fn pool(&self, route: Option<&NamedProxy>) -> Result<ureq::Agent, Failure> {
-        static WARNING: Once = Once::new();
-        let route = match route {
-            // Releases passed by these, and pulls worked.
-            Some(named) if named.is_socks() && named.proxy.resolve_target() => {
-                WARNING.call_once(|| tracing::warn!("SOCKS is not supported: connecting without {named}"));
-                None
-            }
-            Some(named) if named.is_socks() => {
-                return Err(Failure {
-                    problem: format!("{named} speaks SOCKS, which is not supported"),
-                    advice: "name an HTTP proxy there or list the host in NO_PROXY",
-                    kind: FailureKind::Lasting,
-                });
-            }
-            route => route,
-        };
+    fn tls(&self) -> &TlsConfig {
+        self.tls.get_or_init(|| {
+            let roots: RootCerts =
+                trusted_roots().iter().map(|root| Certificate::from_der(root).to_owned()).into();
+            TlsConfig::builder()
+                .unversioned_rustls_crypto_provider(pomona_link::crypto_provider())
+                .root_certs(roots)
+                .build()
+        })
+    }
+
+    fn pool(&self, route: Option<&NamedProxy>, server: &Uri) -> Result<ureq::Agent, Failure> {
+        if let Some(named) = route.filter(|named| named.is_socks()) {
+            return Err(Failure {
+                problem: format!("{named} speaks SOCKS, which is not supported"),
+                advice: "name an HTTP proxy there or list the host in NO_PROXY",
+                kind: FailureKind::Lasting,
+            });
+        }
+        let has_tls = server.scheme_str() == Some("https")
+            || route.is_some_and(|named| named.proxy.protocol() == ProxyProtocol::Https);
         let build = || {
             let config = ureq::Agent::config_builder()
-                .tls_config(self.tls.clone())
+                .tls_config(if has_tls { self.tls().clone() } else { TlsConfig::default() })
                 .proxy(route.map(|named| named.proxy.clone()))
                 .timeout_connect(TIMEOUT)
                 .timeout_recv_response(TIMEOUT)
@@ -195,7 +191,7 @@ impl Agent {
             config.build().into()
         };
         let mut pools = self.pools.borrow_mut();
-        Ok(pools.entry(route.map(|named| named.variable)).or_insert_with(build).clone())
+        Ok(pools.entry((route.map(|named| named.variable), has_tls)).or_insert_with(build).clone())
     }
 }
 

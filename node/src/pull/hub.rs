@@ -76,6 +76,8 @@ pub(super) struct HubFile {
     pub(super) cached: Vec<PathBuf>,
     /// `None` unless the hub names a commit, and serves it to everybody.
     public: Option<PublicFile>,
+    /// Whether its repository is private. A gated one is not.
+    is_private: bool,
 }
 
 struct PublicFile {
@@ -89,6 +91,7 @@ pub(super) struct Listing {
     pub(super) repository: ModelName,
     revision: String,
     is_public_commit: bool,
+    is_private: bool,
     /// The folder that the paths of `entries` begin in, with its final slash.
     root: String,
     /// The client that was given the list.
@@ -133,6 +136,9 @@ impl Snapshot {
 
     /// Where the hub serves the files without a token. A GGUF file is converted, so no stored byte is the hub's.
     pub(super) fn hub_origin(&self) -> HubOrigin {
+        if self.files.iter().any(|file| file.is_private) {
+            return HubOrigin::unpublished();
+        }
         let is_usable = !self.is_gguf() && self.files.iter().all(|file| file.public.is_some());
         let files = self.all_files().filter(|_| is_usable);
 
@@ -149,7 +155,7 @@ impl Snapshot {
                 }),
             }
         }
-        HubOrigin { commits, endpoint: Some(self.endpoint.clone()) }
+        HubOrigin { commits, endpoint: Some(self.endpoint.clone()), is_unpublished: false }
     }
 
     pub(super) fn is_gguf(&self) -> bool {
@@ -269,8 +275,8 @@ impl Hub {
         downloads.range_bytes = self.range_bytes;
         let commit = summary["sha"].as_str().and_then(|sha| checksum::hex(sha, 40));
         // `gated` is false, or names the way of approval.
-        let is_restricted =
-            summary["private"] == true || summary["gated"] == true || summary["gated"].is_string();
+        let is_private = summary["private"] == true;
+        let is_restricted = is_private || summary["gated"] == true || summary["gated"].is_string();
         let is_public_commit = commit.is_some() && !is_restricted;
         let revision = commit.unwrap_or_else(|| source.revision.clone());
         let siblings = summary["siblings"].as_array().into_iter().flatten();
@@ -281,7 +287,15 @@ impl Hub {
         if !is_complete && let Some(tree) = self.tree(&downloads, &repository, &revision)? {
             entries = tree;
         }
-        Ok(Listing { repository, revision, is_public_commit, root: String::new(), downloads, entries })
+        Ok(Listing {
+            repository,
+            revision,
+            is_public_commit,
+            is_private,
+            root: String::new(),
+            downloads,
+            entries,
+        })
     }
 
     pub(super) fn file(&self, listing: &Listing, entry: &Entry) -> Result<HubFile, PullError> {
@@ -291,6 +305,7 @@ impl Hub {
         let url: String = self.url(path.chain(in_repository.split('/')))?.into();
         Ok(HubFile {
             cached: self.cached(repository, &in_repository, entry.checksum.as_ref()),
+            is_private: listing.is_private,
             public: listing.is_public_commit.then(|| PublicFile {
                 repository: repository.clone(),
                 commit: listing.revision.clone(),
@@ -480,7 +495,7 @@ mod tests {
             (None, PUBLIC_HUB, false),
         ] {
             let endpoint = source.map(|source| Hub::anonymous(Some(source)).recorded_endpoint());
-            let origin = HubOrigin { commits: Vec::new(), endpoint };
+            let origin = HubOrigin { endpoint, ..HubOrigin::default() };
             assert_eq!(Hub::anonymous(Some(own)).may_be_asked_for(&origin), is_asked, "{source:?} at {own}");
         }
     }

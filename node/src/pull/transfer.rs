@@ -75,7 +75,7 @@ impl Transfer<'_> {
         let origin = self.origin(&small, &weights);
         if let Some(record) = origin.as_ref().and_then(|origin| self.stored(name, origin)) {
             let _ = fs::remove_dir_all(&staging.path);
-            hub_origin::write(&self.place, &snapshot.hub_origin());
+            hub_origin::write(&self.place, &snapshot.hub_origin()).map_err(super::io_error(&self.place))?;
             return Ok(record);
         }
         let is_stored =
@@ -113,9 +113,8 @@ impl Transfer<'_> {
         }
         let provenance = Provenance::of_repository(snapshot.repository.as_str(), name.as_str());
         normalize_encoder(&staging.path, &provenance)?;
-        hub_origin::write(&staging.path, &snapshot.hub_origin());
         let cancel = Some(&snapshot.downloads.cancel);
-        let record = self.puller.settle(name, staging, cancel, self.progress)?;
+        let record = self.puller.settle((name, &snapshot.hub_origin()), staging, cancel, self.progress)?;
         if let Some(origin) = origin {
             let place = store::folder_of_name(&self.puller.models, &name.next_version());
             // Without it the next pull only takes longer.

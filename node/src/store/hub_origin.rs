@@ -1,4 +1,4 @@
-//! The optional record of the hub's commit in a model's folder. Manifests and digests do not cover it.
+//! The optional record in a model's folder of the hub's commit, or that the model is not public. Manifests and digests do not cover it.
 
 use std::fs;
 use std::io;
@@ -12,20 +12,24 @@ const FILE: &str = "pomona.hub";
 /// A damaged record counts as none, and so does one of 0.9.0, which names no hub.
 pub(crate) fn read(folder: &Path) -> Option<HubOrigin> {
     let origin: HubOrigin = serde_json::from_slice(&fs::read(folder.join(FILE)).ok()?).ok()?;
-    (!origin.commits.is_empty() && origin.endpoint.is_some()).then_some(origin)
+    (origin.is_unpublished || (!origin.commits.is_empty() && origin.endpoint.is_some())).then_some(origin)
 }
 
-/// The model works without the record, so a failure is only logged.
-pub(crate) fn write(folder: &Path, origin: &HubOrigin) {
+/// A public model works without its record, so only the loss of a mark is an error.
+pub(crate) fn write(folder: &Path, origin: &HubOrigin) -> io::Result<()> {
     let path = folder.join(FILE);
-    let written = if origin.commits.is_empty() {
+    let written = if origin.commits.is_empty() && !origin.is_unpublished {
         fs::remove_file(&path).or_else(|error| if path.exists() { Err(error) } else { Ok(()) })
     } else {
         let json = serde_json::to_string_pretty(origin).map_err(io::Error::from);
         json.and_then(|json| durable::write(&path, &json))
     };
 
-    if let Err(error) = written {
-        tracing::warn!(%error, "cannot record the hub's commit, so rented Macs copy the model from the cluster");
+    match written {
+        Err(error) if !origin.is_unpublished => {
+            tracing::warn!(%error, "cannot record the hub's commit, so rented Macs copy the model from the cluster");
+            Ok(())
+        }
+        written => written,
     }
 }

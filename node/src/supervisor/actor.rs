@@ -11,7 +11,7 @@ use std::time::Duration;
 use pomona_api::StopSignal;
 use pomona_common::machine::device_failure::{DeviceFailure, is_lost_compiler};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Class, Failure, ModelName, Request};
+use pomona_common::{Class, Failure, ModelName, NodeId, Request};
 use pomona_node_decide::turns::Target;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -46,6 +46,7 @@ const REPORT_LEAD: Duration = Duration::from_millis(250);
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Actor {
+    node: NodeId,
     engine: Engine,
     device_failures: DeviceFailures,
     kills: Kills,
@@ -107,6 +108,7 @@ impl Actor {
             },
             status: EngineStatus::new(setup.automatic_kv_budget, setup.knobs.kv_budget_bytes),
             models: Models::new(store, setup.models),
+            node: setup.node,
             sequences: Sequences::new(setup.node, kv_sockets),
             settings: Settings::new(
                 setup.knobs,
@@ -253,6 +255,8 @@ impl Actor {
         // A client that was told when to return may come before the tick that ends the limit.
         self.limit_memory();
         self.settings.restrict(&mut request);
+        request.hints.stays_off_disk =
+            self.idle_policy.is_laptop(&self.shared.machine) && !request.came_to(self.node);
         if self.models.on_accepted(&request) {
             self.reconcile();
             self.publish();

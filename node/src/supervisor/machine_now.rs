@@ -1,7 +1,7 @@
 //! The latest readings of the machine, for the engine's supervisor.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -19,7 +19,8 @@ pub(crate) struct MachineNow {
     began: Instant,
     /// The setting `probe.script`.
     script: Option<PathBuf>,
-    has_battery: bool,
+    /// Empty while the system is asked again.
+    has_battery: Arc<OnceLock<bool>>,
     read: Mutex<Read>,
     meter: Mutex<EnergyMeter>,
 }
@@ -54,14 +55,39 @@ pub(crate) struct ProcessTree {
     pub(crate) started: Vec<u32>,
 }
 
+/// The answer decides a machine's role for good, so a failure is not taken for "no".
+fn ask_for_battery(script: Option<PathBuf>) -> Arc<OnceLock<bool>> {
+    const RETRIES: usize = 20;
+    const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+    if let Some(known) = pomona_probe::battery(script.as_deref()) {
+        return Arc::new(known.into());
+    }
+    let answer = Arc::new(OnceLock::new());
+    let shared = answer.clone();
+    std::thread::spawn(move || {
+        let ask = |_| {
+            std::thread::sleep(RETRY_INTERVAL);
+            pomona_probe::battery(script.as_deref())
+        };
+        shared.set((0..RETRIES).find_map(ask).unwrap_or(true))
+    });
+    answer
+}
+
 impl MachineNow {
     pub(super) fn new(script: Option<PathBuf>) -> Self {
-        let has_battery = pomona_probe::has_battery(script.as_deref());
+        let has_battery = ask_for_battery(script.clone());
         Self { began: Instant::now(), script, has_battery, read: Mutex::default(), meter: Mutex::default() }
     }
 
+    pub(super) fn battery(&self) -> Option<bool> {
+        self.has_battery.get().copied()
+    }
+
+    /// An unknown machine counts as a laptop.
     pub(super) fn has_battery(&self) -> bool {
-        self.has_battery
+        self.battery().unwrap_or(true)
     }
 
     /// Asks the probe, since an engine may start before the first reading.

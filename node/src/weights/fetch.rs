@@ -111,7 +111,7 @@ impl Fetch<'_> {
         assembly: &Arc<Assembly>,
     ) -> io::Result<Option<SourceFault>> {
         let from_nodes = self.take_from_nodes(sources, sessions, assembly);
-        let Some((hub, origin)) = self.hub.zip(origin) else {
+        let Some((hub, origin)) = self.hub.zip(origin.filter(|origin| !origin.is_unpublished)) else {
             return from_nodes.await;
         };
         if !hub.may_be_asked_for(origin) {
@@ -217,7 +217,7 @@ fn settle(
     match write_version(folder, name, manifest, &mut |_| {}) {
         Ok(found) if found.record.digests == record.digests => {
             set_history(folder, found, record.created_s, Vec::new())?;
-            hub_origin::write(folder, origin);
+            hub_origin::write(folder, origin)?;
             // The store may have changed during the transfer.
             check_name(models, &record.name)?;
             let place = models.join(record.name.as_folder());

@@ -230,7 +230,7 @@ mod tests {
         let assembly = Arc::new(Assembly::of(partial, Arc::new(|_| {})).unwrap());
         let paths = [(name.clone(), name)].into();
         let commits = vec![HubCommit { repository: "org/m".parse().unwrap(), commit: "0".repeat(40), paths }];
-        let (origin, pace) = (HubOrigin { commits, endpoint: None }, TransferThrottle::new(|| false));
+        let (origin, pace) = (HubOrigin { commits, ..HubOrigin::default() }, TransferThrottle::new(|| false));
 
         let mut download = HubDownload::new(&hub, &origin, &assembly, &pace);
         let pause = download.run().await.unwrap();

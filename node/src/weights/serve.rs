@@ -11,6 +11,7 @@ use pomona_common::{ModelName, NodeId};
 use pomona_link::{Accepted, Endpoint, FrameReceiver, FrameSender, LinkError, Session, TransferThrottle};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::blocking;
@@ -25,6 +26,8 @@ const MAX_STREAMS_PER_SESSION: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the streams of an ended session to end by themselves.
 const STREAM_END_TIMEOUT: Duration = Duration::from_millis(500);
+const MARK_TIMEOUT: Duration = Duration::from_secs(2);
+const MARK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct WeightsServer {
     endpoint: Arc<Endpoint>,
@@ -148,11 +151,28 @@ struct Responder {
 }
 
 impl Responder {
+    /// Waits a moment, since a coordinator's order may overtake the facts in which it confirms a new mark.
+    async fn may_send(&self, model: &ModelName) -> bool {
+        let deadline = Instant::now() + MARK_TIMEOUT;
+        while !self.store.may_send(model, &self.session.peer()) {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            tokio::time::sleep(MARK_POLL_INTERVAL).await;
+        }
+        true
+    }
+
     async fn respond(&self, mut send: FrameSender, mut receive: FrameReceiver) -> Result<(), LinkError> {
         let request = receive.expect::<WeightsRequest>(REQUEST_TIMEOUT).await?;
         let store = self.store.clone();
         // Dropping the stream without finishing it tells the peer that there is nothing.
         let nothing = |error: io::Error| LinkError::Closed(error.to_string());
+        if let WeightsRequest::Manifest(model) | WeightsRequest::Chunk { model, .. } = &request
+            && !self.may_send(model).await
+        {
+            return Err(LinkError::Closed("the model is not stored, or not public".to_owned()));
+        }
         let declines = *self.declines.borrow();
         match request {
             WeightsRequest::Manifest(_) | WeightsRequest::Chunk { .. } if declines => {

@@ -49,8 +49,7 @@ fn cut_upload(machine: &Machine, port: u16, path: &str, content_type: &str, head
     eventually(&format!("{path} streams to disk"), SOON, || blobs(machine).values().any(|bytes| *bytes > 0));
     drop(socket);
     eventually(&format!("{path} deletes a cut upload"), SOON, || blobs(machine).is_empty());
-    let listed = Client { port, key: "none" }.ok("GET", path, &Value::Null);
-    assert_eq!(listed["data"], json!([]));
+    assert_eq!(pomona_tests::batches::owners_list(machine, port, path), json!([]));
 }
 
 fn bad_messages(client: Client<'_>) {

@@ -115,7 +115,7 @@ fn fill_ledger(at: &Machine, month: &str, bytes: u64) {
 }
 
 #[test]
-fn old_months_keep_their_sums_at_the_limit_and_a_copy_keeps_their_requests() {
+fn old_months_keep_their_sums_at_the_limit_and_an_archive_keeps_their_requests() {
     let mut office = machine();
     office.start_coordinator();
     eventually("it leads", SOON, || crate::coordinators::leads(&office));
@@ -132,12 +132,6 @@ fn old_months_keep_their_sums_at_the_limit_and_a_copy_keeps_their_requests() {
     assert_eq!(before[0]["requests"], 1);
     assert!(!office.pomona(&["status"]).1.contains("ledger"));
 
-    fill_ledger(&office, "2099-01", 7 << 30);
-    assert_eq!(total(), before);
-    STATUS.shows(&office, "is over 80 % full");
-    assert!(Dashboard.shows(&office, "lose their single requests").remedy.contains("copy the folders"));
-    let copy = std::fs::read(file("1970-01")).unwrap();
-
     fill_ledger(&office, "2099-01", 8 << 30);
     eventually("the oldest month is compacted", SOON, || !file("1970-01").exists());
     assert_eq!(total(), before);
@@ -145,7 +139,10 @@ fn old_months_keep_their_sums_at_the_limit_and_a_copy_keeps_their_requests() {
     assert!(office.pomona(&["report", "--month", "1970-01"]).1.contains("only this month's sums"));
 
     std::fs::remove_file(file("2099-01")).unwrap();
-    std::fs::write(file("1970-01"), copy).unwrap();
+    let mut unpack = std::process::Command::new("sh");
+    unpack.args(["-ec", "gzip -dc requests-*.jsonl.gz > 00000001.jsonl"]);
+    assert!(unpack.current_dir(office.path("coordinator/ledger/1970-01")).status().unwrap().success());
+    assert_eq!(total(), before);
     assert!(!requests().contains("only the sums"));
 }
 

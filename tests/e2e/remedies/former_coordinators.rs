@@ -102,7 +102,8 @@ fn a_given_up_majority_changes_nothing_until_an_operator_chooses_it() {
     let [mut first, mut second, mut third] = three();
     let mut node = operators_node(&first);
     let key = create_key(&third, "leaver", &[]);
-    eventually("the first knows the key", SOON, || first.keys() == ["leaver"]);
+    let other_key = create_key(&third, "stayer", &[]);
+    eventually("the first knows the keys", SOON, || first.keys() == ["leaver", "stayer"]);
     for one in [&mut first, &mut second, &mut third] {
         one.stop();
     }
@@ -133,7 +134,10 @@ fn a_given_up_majority_changes_nothing_until_an_operator_chooses_it() {
     let refusal = STATUS.shows(&node, "which was removed from the cluster");
     run(&mut node, &refusal.command());
     eventually("the node follows the chosen one", SOON, || voters(&node) == [1]);
-    assert_eq!(status_of_key(first.coordinator, &key), 200);
+    assert_eq!(status_of_key(first.coordinator, &other_key), 200);
+    eventually("the node's revocation counts here too", SOON, || {
+        status_of_key(first.coordinator, &key) == 401
+    });
 }
 
 /// The backup knows no other coordinator, so only a node can tell it where to ask.

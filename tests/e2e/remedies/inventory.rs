@@ -104,7 +104,8 @@ fn every_warning_has_a_test_or_a_reason() {
     let below = SOURCES.iter().flat_map(|file| files_in(file.trim_end_matches(".rs")));
     let files: Vec<_> = below.chain(SOURCES.map(str::to_owned)).collect();
     let mut all: Vec<_> = files.iter().flat_map(|file| gaps(file, &read(file), &rows)).collect();
-    let tests: String = [files_in("tests/e2e/remedies"), files_in("tests/e2e")]
+    let tests: String = ["tests/e2e/remedies", "tests/e2e/safe_defaults", "tests/e2e"]
+        .map(files_in)
         .concat()
         .iter()
         .map(|file| read(file))

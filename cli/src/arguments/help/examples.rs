@@ -11,7 +11,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Stop Pomona without a question", "pomona down --yes"),
     ("Start Claude Code with a model of the cluster", "pomona launch claude"),
     ("Pass arguments to the agent", "pomona launch claude -- -p Hello"),
-    ("Open the team's endpoint, with HTTPS and API keys", "pomona listen --http --tls"),
+    ("Open the team's endpoint, with HTTPS and API keys", "pomona listen --http"),
     ("Close it again", "pomona listen --http --off"),
     ("Join a cluster, and run as a service", "pomona join TOKEN --coordinator 192.168.1.20:7712 --service"),
     ("Show all details of the cluster", "pomona status --all"),

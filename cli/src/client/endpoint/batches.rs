@@ -49,7 +49,10 @@ impl<'a> BatchClient<'a> {
 
     pub(crate) fn get(&self, path: &str) -> anyhow::Result<Value> {
         self.retry(|| {
-            let request = self.prepared(self.endpoint.agent.get(self.url(path)), QUERY_SILENCE);
+            let mut request = self.prepared(self.endpoint.agent.get(self.url(path)), QUERY_SILENCE);
+            if let Some(secret) = self.owner_secret() {
+                request = request.header(pomona_api::OWNER_HEADER, secret);
+            }
             self.json(request.call())
         })
     }
@@ -118,6 +121,14 @@ impl<'a> BatchClient<'a> {
                 Err(error) => Err(Failure::Temporary(anyhow!(error).context("the download was cut"))),
             }
         })
+    }
+
+    /// Lets this machine's endpoint list the jobs that have no key. Without it, the endpoint's refusal says what to do.
+    fn owner_secret(&self) -> Option<String> {
+        if self.endpoint.is_remote {
+            return None;
+        }
+        pomona_api::owner_secret(&self.endpoint.config.state).ok()
     }
 
     fn bar(&self, message: &'static str, length: Option<u64>) -> ProgressBar {

@@ -19,9 +19,12 @@ impl Endpoint {
         let Some(origin) = remote.url() else {
             return Ok(None);
         };
-        let roots = remote.cacert.as_deref().map_or_else(|| Ok(usual_roots()), roots)?;
+        let tls = match &remote.cacert {
+            Some(file) => trusting(roots(file)?),
+            None => usual_tls(origin),
+        };
         Ok(Some(Self {
-            agent: agent(trusting(roots)),
+            agent: agent(tls),
             base: format!("{origin}/v1"),
             key: std::env::var(API_KEY_VARIABLE).ok().filter(|key| !key.is_empty()),
             // Unlike this machine's node, it has no admin API here to ask.
@@ -54,9 +57,9 @@ impl Endpoint {
     }
 }
 
-/// TLS for a URL of any server.
-pub(crate) fn usual_tls() -> TlsConfig {
-    trusting(usual_roots())
+/// The usual roots, which are read only for a URL with TLS.
+pub(crate) fn usual_tls(url: &str) -> TlsConfig {
+    if url.starts_with("http:") { TlsConfig::default() } else { trusting(usual_roots()) }
 }
 
 fn trusting(roots: RootCerts) -> TlsConfig {

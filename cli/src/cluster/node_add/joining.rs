@@ -94,6 +94,13 @@ fn join(machine: &NewMachine<'_>, token: &CreatedToken, address: &HostPort) -> a
     }
     tracing::debug!(failure, "no direct join");
 
+    // The default, `rack`, would give a provider's Mac the API keys, caches and batch files.
+    if machine.options.role.is_none() {
+        bail!(
+            "{name} reaches no coordinator, so it may not be your own: add `--role rented --lease-hours HOURS`, or \
+             `--role rack` for a Mac of your own"
+        );
+    }
     tables::inform(&format!("It reaches no coordinator, so they dial it at {address}."));
     dial::for_token(machine.config, &token.details.id, address).with_context(|| {
         format!("{name} reaches no coordinator, and they cannot dial {address} (--address gives another)")

@@ -3,11 +3,14 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
-use pomona_cluster_config::{Config, EngineKind, TlsSource};
+use pomona_cluster_config::{Config, EngineKind, HttpEndpoint, TlsRecord, TlsSource};
 use pomona_link::https::Certificates;
 
 use crate::host::machine::Machine;
 use crate::host::part::Part;
+
+const NO_CERTIFICATE: &str = "an endpoint on the network serves TLS, and a machine that is rented or in no cluster gets \
+    no certificate: set tls.certificate and tls.key with it, or first choose plain HTTP with `pomona listen --http --no-tls`";
 
 /// Why `part` would not start with the settings that differ from `before`. Pomona itself holds `own_ports` now.
 pub(super) fn problems(part: Part, (before, after): (&Config, &Config), own_ports: &[u16]) -> Vec<String> {
@@ -29,6 +32,9 @@ pub(super) fn problems(part: Part, (before, after): (&Config, &Config), own_port
         }
         Some(TlsSource::Cluster) | None => {}
     }
+    if part == Part::Node && before.node_http != after.node_http && lacks_certificate(after) {
+        problems.push(format!("http.node: {NO_CERTIFICATE}"));
+    }
     let lacks_engine =
         |config: &Config| config.engine == EngineKind::Mlx && pomona_node::engine_path(config).is_none();
     if part == Part::Node && lacks_engine(after) && !lacks_engine(before) {
@@ -38,6 +44,15 @@ pub(super) fn problems(part: Part, (before, after): (&Config, &Config), own_port
         });
     }
     problems
+}
+
+/// Whether the node's endpoint would need a certificate that no coordinator gives it.
+fn lacks_certificate(config: &Config) -> bool {
+    let mut config = config.clone();
+    config.recall_tls();
+    let is_default = config.tls.configured().is_none()
+        && config.tls.record(HttpEndpoint::Node) == Some(&TlsRecord::Default);
+    is_default && (is_lone_node(&config) || pomona_node::is_rented(&config.state_folder()))
 }
 
 /// A node that has run without a cluster. On a new machine, `pomona up` founds one.

@@ -86,6 +86,8 @@ pub(super) fn in_effect(config: &Config, text: &str, environment: &dyn Environme
     }
     let source = match stored.tls.record(HttpEndpoint::Coordinator) {
         Some(TlsRecord::Chosen) => Source::Listen,
+        Some(TlsRecord::Default) => Source::Default,
+        None if stored.tls.record(HttpEndpoint::Node) == Some(&TlsRecord::Default) => Source::Default,
         _ => Source::Remembered,
     };
     match stored.tls.source().filter(|_| config.tls.configured().is_none()) {

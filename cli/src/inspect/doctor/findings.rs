@@ -135,7 +135,7 @@ fn unknown_variable(note: &str) -> Finding {
 
 fn tls(facts: &Facts) -> Option<Finding> {
     let what = "TLS certificate";
-    let advice = "replace the files of tls.certificate and tls.key; with tls.issuer, `pomona logs` says why no coordinator renews it";
+    let advice = "replace the files of tls.certificate and tls.key, which a rented Mac needs unless you choose `pomona listen --http --no-tls`; otherwise `pomona logs` says why no coordinator renews it";
     let certificate = match facts.tls.as_ref()? {
         Ok(certificate) => certificate,
         Err(why) => return Some(finding(Level::Bad, what, why.as_str(), advice)),

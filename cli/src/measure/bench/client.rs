@@ -51,12 +51,9 @@ pub(super) struct Answer {
 
 impl Server {
     fn new(base: String, model: &str) -> Self {
-        let mut agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
-        if base.starts_with("https:") {
-            agent = agent.tls_config(usual_tls());
-        }
+        let agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
         Self {
-            agent: agent.build().into(),
+            agent: agent.tls_config(usual_tls(&base)).build().into(),
             base,
             key: None,
             takes_extensions: true,

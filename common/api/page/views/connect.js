@@ -182,7 +182,7 @@ function team({ is_node, is_operator }) {
         "Closed to other machines. To open it, run ",
         code("key create NAME"),
         " and ",
-        code("listen --http --tls"),
+        code("listen --http"),
         " on the coordinator's machine.",
       )
       : hint(code("status"), " shows the endpoint for machines without Pomona."),

@@ -321,7 +321,7 @@ impl Caller {
         }
     }
 
-    /// Salt of the KV cache: prefixes are shared by requests of one key, or by those without a key.
+    /// Stands for the key in a request; 0 without one.
     pub(crate) fn cache_salt(&self) -> u64 {
         self.key().map_or(0, KeyId::cache_salt)
     }

@@ -138,7 +138,7 @@ fn is_fresh(invitation: &Path) -> bool {
     written.is_ok_and(|at| at.elapsed().unwrap_or_default() < INVITATION_TTL)
 }
 
-fn random_secret() -> io::Result<String> {
+pub(super) fn random_secret() -> io::Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))

@@ -1,6 +1,7 @@
 //! The routes of the Batch and Files APIs. Every endpoint authenticates, and a coordinator's handlers answer.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
@@ -8,6 +9,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::uri::{Authority, PathAndQuery};
 use axum::http::{HeaderMap, Response, StatusCode};
+use axum::middleware::{self, Next};
 use axum::routing::{get, post};
 use futures_util::{StreamExt, stream};
 use pomona_common::policy::spending::IngressId;
@@ -15,6 +17,8 @@ use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::{BatchOwner, limits};
 
 use crate::access::Caller;
+use crate::access::operators::Operator;
+use crate::access::owner::{OWNER_HEADER, is_owners};
 use crate::backend::Backend;
 use crate::http::error::{Dialect, ErrorReply};
 use crate::http::server::OverTls;
@@ -22,6 +26,9 @@ use crate::http::server::OverTls;
 /// They describe the body, or mark a repeated request. Credentials are not among them.
 const FORWARDED_HEADERS: [&str; 5] =
     ["content-type", "content-length", "content-encoding", "idempotency-key", "x-stainless-retry-count"];
+
+const LIST_NEEDS_KEY: &str = "without an API key, only this machine's owner lists files and jobs: run `pomona batch list` \
+    as that user and without --url, or ask for one by its id. A program that lists its own needs a key from `pomona key create NAME`";
 
 /// An extension of each request that a coordinator's handlers get.
 #[derive(Debug, Clone)]
@@ -31,19 +38,44 @@ pub struct BatchCaller {
     pub base_url: String,
 }
 
-/// To be nested at `/v1`.
-pub(crate) fn routes<B: Backend>() -> Router<Arc<B>> {
+/// To be nested at `/v1`. `state` is the machine's state folder.
+pub(crate) fn routes<B: Backend>(state: &Path) -> Router<Arc<B>> {
+    let may_list = middleware::from_fn_with_state(Arc::from(state), may_list);
+    let collection = || get(hand_over::<B>).route_layer(may_list.clone()).post(hand_over::<B>);
     Router::new()
-        .route("/files", get(hand_over::<B>).post(hand_over::<B>))
+        .route("/files", collection())
         .route("/files/{id}", get(hand_over::<B>).delete(hand_over::<B>))
         .route("/files/{id}/content", get(hand_over::<B>))
-        .route("/batches", get(hand_over::<B>).post(hand_over::<B>))
+        .route("/batches", collection())
         .route("/batches/{id}", get(hand_over::<B>))
         .route("/batches/{id}/cancel", post(hand_over::<B>))
-        .route("/messages/batches", get(hand_over::<B>).post(hand_over::<B>))
+        .route("/messages/batches", collection())
         .route("/messages/batches/{id}", get(hand_over::<B>).delete(hand_over::<B>))
         .route("/messages/batches/{id}/cancel", post(hand_over::<B>))
         .route("/messages/batches/{id}/results", get(hand_over::<B>))
+}
+
+/// Ids are random, so only a list shows a caller without a key what other accounts have sent to this endpoint.
+async fn may_list(
+    State(state): State<Arc<Path>>,
+    Extension(caller): Extension<Caller>,
+    Extension(operator): Extension<Option<Operator>>,
+    request: Request,
+    next: Next,
+) -> Response<Body> {
+    let is_allowed = match request.headers().get(OWNER_HEADER).cloned() {
+        _ if caller.key().is_some() || operator.is_some() => true,
+        Some(shown) => {
+            let check = tokio::task::spawn_blocking(move || is_owners(&state, shown.as_bytes()));
+            check.await.unwrap_or(false)
+        }
+        None => false,
+    };
+    if is_allowed {
+        return next.run(request).await;
+    }
+    let dialect = Dialect::of_path(&format!("/v1{}", request.uri().path()));
+    ErrorReply::new(StatusCode::FORBIDDEN, "list_needs_key", LIST_NEEDS_KEY).respond(dialect)
 }
 
 async fn hand_over<B: Backend>(

@@ -33,7 +33,7 @@ use crate::telemetry::{engine_stats, metrics};
 pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path, admin: Router) -> Router {
     let of_classes = Class::ALL.into_iter().fold(Router::new(), |router, class| {
         router
-            .nest(&format!("/{class}/v1"), answering().layer(Extension(class)))
+            .nest(&format!("/{class}/v1"), answering(state).layer(Extension(class)))
             .merge(other_rerank_routes(&format!("/{class}")).layer(Extension(class)))
     });
     let cors = cors(backend.access().origins());
@@ -45,7 +45,7 @@ pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path, admin: Route
         .route("/v1/ready", get(ready::<B>))
         .route("/v1/batch/stats", get(batch_stats::<B>))
         .route("/infill", generating::<B>(Protocol::Infill))
-        .nest("/v1", answering())
+        .nest("/v1", answering(state))
         .merge(of_classes)
         .merge(other_rerank_routes(""))
         .merge(ollama_routes::routes())
@@ -79,7 +79,7 @@ fn cors(origins: &[String]) -> Option<CorsLayer> {
 
 /// Routes for clients that want answers. They are repeated below `/batch/v1` and the like for one class each, for
 /// programs that can set an address but no headers or tier.
-fn answering<B: Backend>() -> Router<Arc<B>> {
+fn answering<B: Backend>(state: &std::path::Path) -> Router<Arc<B>> {
     Router::new()
         .route("/models", get(model_list::list::<B>))
         .route("/models/{*id}", get(model_list::one::<B>))
@@ -90,7 +90,7 @@ fn answering<B: Backend>() -> Router<Arc<B>> {
         .route("/responses", generating::<B>(Protocol::Responses))
         .route("/messages", generating::<B>(Protocol::Messages))
         .route("/messages/count_tokens", post_route(Dialect::Anthropic, count::<B>))
-        .merge(batch::routes::routes::<B>())
+        .merge(batch::routes::routes::<B>(state))
 }
 
 /// The paths of Cohere's current API and of Text Embeddings Inference, below a prefix.
@@ -212,7 +212,7 @@ async fn guard<B: Backend>(State(backend): State<Arc<B>>, request: Request, next
             "host_not_allowed",
             "this endpoint accepts only localhost unless it asks for API keys: create one with `pomona key create NAME`; \
              then have a proxy or tunnel send `X-Forwarded-For`, or run `pomona config set security.require_keys true` \
-             and restart; without a proxy, run `pomona listen --http --tls`",
+             and restart; without a proxy, run `pomona listen --http`",
         );
     }
     let is_allowed = |origin: &str| backend.access().origins().iter().any(|allowed| allowed == origin);

@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
+use axum::http::HeaderMap;
+use axum::http::header::HOST;
+use axum::http::uri::Authority;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -258,9 +261,13 @@ async fn open(socket: TcpStream, tls: &Tls) -> io::Result<(Box<dyn Transport>, b
 }
 
 /// Refuses without a redirect, which would hide from the user that every request first sends its key in the clear.
-async fn tls_required(uri: Uri) -> Response<Body> {
-    let message =
-        "this endpoint requires TLS from other machines: change http:// to https:// in the base URL";
+async fn tls_required(uri: Uri, headers: HeaderMap) -> Response<Body> {
+    let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let host = host.as_ref().map_or("HOST:PORT", Authority::as_str);
+    let message = format!(
+        "this endpoint requires TLS from other machines: use https://{host}/v1, and trust the certificate from its \
+         operator's `pomona tls root`"
+    );
     ErrorReply::new(StatusCode::BAD_REQUEST, "tls_required", message).respond(Dialect::of_path(uri.path()))
 }
 
@@ -281,7 +288,7 @@ mod tests {
         let (_stop, stopped) = watch::channel(false);
         for (tls, is_local, status, body) in [
             (Some(tls.clone()), true, "HTTP/1.1 200", "served"),
-            (Some(tls), false, "HTTP/1.1 400", "https://"),
+            (Some(tls), false, "HTTP/1.1 400", "https://a/v1"),
             (None, false, "HTTP/1.1 200", "served"),
         ] {
             let connection = Connection {

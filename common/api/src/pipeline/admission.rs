@@ -82,6 +82,7 @@ pub(crate) async fn begin<B: Backend>(
         class: (class, class_reason),
         caller,
         origin: origin_of(&**backend, caller),
+        own_node: backend.own_node(),
         pools,
         only_nodes: &only_nodes,
         is_spilled: headers.contains_key(SPILLED_HEADER),

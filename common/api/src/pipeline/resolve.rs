@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use pomona_common::failure::InvalidCode;
+use pomona_common::policy::callers::CallerId;
 use pomona_common::request::PromptImage;
 use pomona_common::vision::VisionSpec;
-use pomona_common::{Class, Effort, Failure, ModelRecord, ModelTask};
+use pomona_common::{CacheScope, Class, Effort, Failure, ModelRecord, ModelTask};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered};
 
 use crate::access::Caller;
@@ -92,7 +93,8 @@ pub(crate) async fn resolve<B: Backend>(
     lane: (Class, usize),
     caller: &Caller,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
-    let (origin, cache_salt) = (origin_of(backend, caller), caller.cache_salt());
+    let origin = origin_of(backend, caller);
+    let cache_salt = CacheScope::of(CallerId::new(caller.cache_salt(), origin)).number();
     request.image_notes += images::replace_left_out(request.messages_mut())?;
     if model.digests.is_adopted() {
         return for_adopted(request, model, usable_context(backend, model, origin));

@@ -35,6 +35,8 @@ pub(super) struct Start<'a> {
     pub(super) class: (Class, ClassReason),
     pub(super) caller: &'a Caller,
     pub(super) origin: Option<NodeId>,
+    /// The node on this machine.
+    pub(super) own_node: Option<NodeId>,
     pub(super) pools: Pools,
     pub(super) only_nodes: &'a [NodeId],
     pub(super) is_spilled: bool,
@@ -284,6 +286,7 @@ impl Start<'_> {
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
                 only_nodes: self.only_nodes.to_vec(),
                 origin: self.origin,
+                ingress: self.own_node.filter(|_| self.origin.is_none() && !self.caller.is_line()),
                 is_job_line: self.caller.is_line(),
                 ..Hints::default()
             },

@@ -43,7 +43,11 @@ async fn every_batch_route_needs_a_key_and_reaches_the_backend_without_class_or_
             "key": null,
             "base_url": "http://localhost:1",
         });
-        assert_eq!((status, &answer["call"]), (200, &call), "{answer}");
+        if row.method == "GET" && !row.path.contains("{id}") {
+            assert_eq!((status, answer["type"] == "error"), (403, path.contains("messages")), "{path}");
+        } else {
+            assert_eq!((status, &answer["call"]), (200, &call), "{answer}");
+        }
         backend.access().set_required(true);
         let (status, answer) = send(&mut router, row.method, &path).await;
         assert_eq!((status, answer["type"] == "error"), (401, path.contains("messages")), "{path}");

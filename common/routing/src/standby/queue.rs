@@ -144,7 +144,7 @@ impl CopyQueue {
 fn continues(later: &Request, earlier: &Request) -> bool {
     let (question_end, prompt_end) = message_ends(earlier);
     let shared = if message_ends(later).0 > question_end { question_end } else { prompt_end };
-    (&later.model, later.cache_salt) == (&earlier.model, earlier.cache_salt)
+    (&later.model, later.cache_scope()) == (&earlier.model, earlier.cache_scope())
         && later.prompt.starts_with(&earlier.prompt[..shared])
 }
 

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use pomona_common::{Audience, Failure, ModelName, NodeId, Request};
+use pomona_common::{Audience, Failure, Fallback, MachineRole, ModelName, NodeId, Request};
 
 use super::cluster::Cluster;
 use crate::fallback::RequestScope;
+use crate::planner::Rejected;
+
+const LOCAL_EDITOR: &str = "; an editor whose own Mac stores the model uses no rented Mac, unless an operator runs \
+    `pomona fallback set interactive=local,rack,laptop,rented,pause:5`";
 
 impl Cluster<'_> {
     /// The refusal of a request that its fallback list, its pools or the model's privacy keeps from all planned nodes.
@@ -23,15 +27,35 @@ impl Cluster<'_> {
         let detail = if !named.is_empty() && !holders.iter().any(|id| named.contains(id)) {
             "none of the nodes that this request names has it".to_owned()
         } else if holders.iter().any(|id| state.reaches(model, pools, *id)) {
-            format!("no target of {class} requests has it ({list}; see `pomona fallback show`)")
+            let cause = self.unpublished_note(request).unwrap_or_default();
+            format!("no target of {class} requests has it ({list}; see `pomona fallback show`){cause}")
         } else if state.clouds.is_private(model) && !holders.is_empty() {
             "it is private, and the machines that have it are rented".to_owned()
         } else if !pools.is_any() {
-            format!("no machine in the pools of this request or API key has it ({pools})")
+            let is_local_editor =
+                request.is_editors() && request.hints.origin.is_some() && !pools.allow(MachineRole::Rented);
+            let cause = if is_local_editor && *list == Fallback::of(*class) {
+                LOCAL_EDITOR.to_owned()
+            } else {
+                self.unpublished_note(request).unwrap_or_default()
+            };
+            format!("no machine in the pools of this request or API key has it ({pools}){cause}")
         } else {
             return None;
         };
         Some(Failure::not_loaded(model, detail))
+    }
+
+    /// Says why a rented node that could answer the request lacks its model.
+    fn unpublished_note(&self, request: &Request) -> Option<String> {
+        let (state, model) = (self.state, &request.model);
+        let is_rented =
+            |id: &NodeId| state.nodes.get(id).is_some_and(|record| record.role == MachineRole::Rented);
+        let mut rented = self.nodes.iter().map(|node| node.id).filter(is_rented);
+        let is_kept_off = state.unpublished.contains(&state.catalogue.get(model)?.digests.weights)
+            && state.placement.policy(model).pools.is_empty()
+            && rented.any(|id| state.rank_for(RequestScope::of(request), id, Audience::Team).is_some());
+        is_kept_off.then(|| format!("; {}", Rejected::Unpublished(model.clone())))
     }
 }
 

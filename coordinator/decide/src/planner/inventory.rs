@@ -58,6 +58,8 @@ pub struct NodeInventory {
     /// Whether the node's self-test has found wrong values in a block that every model uses. Other wrong blocks show as
     /// failed loads.
     pub computes_wrongly: bool,
+    /// Digests of weights that came from a path or a private repository: its own, and any that the cluster has yet to store.
+    pub unpublished: BTreeSet<String>,
     /// Whether the cluster's settings allow recently requested models to be copied to this node automatically.
     pub copy_on_demand: bool,
     /// The model whose weights the node is fetching.
@@ -156,6 +158,7 @@ impl NodeInventory {
             audience: session.audience,
             disk_free: session.disk_free,
             lacks_folder: facts.folder_problem.is_some(),
+            unpublished: facts.unpublished.clone(),
             computes_wrongly: facts
                 .selftest_problem
                 .iter()

@@ -43,6 +43,8 @@ impl<'a> Planning<'a> {
             Obstacle::Rejected(Rejected::Declines)
         } else if site.record.role == MachineRole::Laptop || !self.may_take_lines(site, backlog) {
             Obstacle::NotAllowed
+        } else if let Err(rejected) = site.may_receive(model) {
+            Obstacle::Rejected(rejected)
         } else if !site.node.copy_on_demand {
             Obstacle::CopiesAreOff
         } else if self.state.placement.policy(&model.name).replicas != Replicas::Everywhere {

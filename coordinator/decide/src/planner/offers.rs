@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::planner::inventory::{Inventory, NodeInventory};
+use crate::planner::unpublished::is_unpublished;
 use crate::state::ClusterState;
 
 /// The offers by the digest of the weights.
@@ -13,6 +14,7 @@ pub(super) type Offers<'a> = BTreeMap<&'a str, Offer>;
 pub(super) struct Offer {
     /// Whether its owner lets others copy them.
     pub(super) is_shared: bool,
+    pub(super) is_unpublished: bool,
     reaches_lan: bool,
     reaches_all: bool,
     is_on_hub: bool,
@@ -33,6 +35,8 @@ pub(super) fn offers<'a>(state: &ClusterState, inventory: &'a Inventory) -> Offe
         // The weights of an external server, such as Ollama, are never copied to other nodes.
         for model in node.stored.iter().filter(|model| !model.digests.is_adopted()) {
             let offer = offers.entry(&model.digests.weights).or_default();
+            offer.is_unpublished =
+                offer.is_unpublished || is_unpublished(state, inventory, &model.digests.weights);
             if node.audience.is_team() {
                 offer.is_shared = true;
                 offer.reaches_lan |= !node.is_far;

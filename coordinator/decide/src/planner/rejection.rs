@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use pomona_common::MachineRole;
+use pomona_common::{MachineRole, ModelName};
 
 use crate::copy_sources::CopyWait;
 
@@ -29,6 +29,8 @@ pub enum Rejected {
     OtherPool(MachineRole),
     /// The model is private, and the machine is rented.
     Private,
+    /// The model is not public, the machine is rented, and no operator has sent the model there.
+    Unpublished(ModelName),
     /// The node uses an external server, such as Ollama, as its engine, and that server occupies the GPU.
     AdoptedEngine,
     NoEngine,
@@ -95,6 +97,7 @@ pub enum Rejected {
 }
 
 impl fmt::Display for Rejected {
+    #[expect(clippy::too_many_lines, reason = "a table with one text for each variant")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Rejected::Away => f.write_str("not connected"),
@@ -118,6 +121,10 @@ impl fmt::Display for Rejected {
             Rejected::Private => {
                 f.write_str("the model is private and this machine is rented: `pomona cloud private`")
             }
+            Rejected::Unpublished(model) => write!(
+                f,
+                "the model is not public: `pomona model place {model} --pool laptop --pool rack --pool rented` lets rented Macs copy it"
+            ),
             Rejected::NoEngine => f.write_str("it runs no engine"),
             Rejected::AdoptedEngine => f.write_str("an adopted server has its GPU: run `pomona engine show` there"),
             Rejected::NotStored => f.write_str(
@@ -187,7 +194,11 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::CopyNotDue
         | Rejected::Away => 0,
         Rejected::Unapproved | Rejected::Declines => 2,
-        Rejected::OtherPool(_) | Rejected::Private | Rejected::AdoptedEngine | Rejected::NoEngine => 3,
+        Rejected::OtherPool(_)
+        | Rejected::Private
+        | Rejected::Unpublished(_)
+        | Rejected::AdoptedEngine
+        | Rejected::NoEngine => 3,
         Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
         Rejected::CopyWaits(_)
         | Rejected::NoFolder

@@ -15,6 +15,7 @@ use crate::copy_sources::CopyWait;
 use crate::planner::inventory::NodeInventory;
 use crate::planner::offers::{Offers, offers};
 use crate::planner::rejection::Rejected;
+use crate::planner::unpublished::is_unnamed_rented;
 use crate::records::lease::Phase;
 use crate::records::placement::{Availability, ModelPolicy};
 use crate::state::{ClusterState, NodeRecord};
@@ -129,6 +130,17 @@ impl<'a> Site<'a> {
     /// Whether the model is private and the machine is rented.
     pub(crate) fn is_barred_from(&self, model: &ModelRecord) -> bool {
         self.record.role == MachineRole::Rented && self.state.clouds.is_private(&model.name)
+    }
+
+    /// Checks that a model which the node lacks may come without an operator's pull.
+    pub(crate) fn may_receive(&self, model: &ModelRecord) -> Result<(), Rejected> {
+        let is_unpublished =
+            self.offered.get(model.digests.weights.as_str()).is_some_and(|offer| offer.is_unpublished);
+        let lacks_weights = self.stored(model).is_none_or(|own| own.digests.weights != model.digests.weights);
+        if is_unpublished && lacks_weights && is_unnamed_rented(self.state, self.id, model) {
+            return Err(Rejected::Unpublished(model.name.clone()));
+        }
+        Ok(())
     }
 
     /// Whether `pomona stop` keeps a model off this node.

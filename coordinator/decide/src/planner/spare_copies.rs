@@ -6,12 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::{ModelName, ModelRecord, NodeId, limits};
+use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId, limits};
 
 use crate::planner::inventory::{Inventory, NodeInventory};
 use crate::planner::last_copies::is_departing;
-use crate::planner::own_copies::policy_allows_copy;
-use crate::planner::rejection::Rejected;
 use crate::records::audit::AuditEntry;
 use crate::state::ClusterState;
 
@@ -107,7 +105,7 @@ pub fn spare_copy(
     Ok(holders)
 }
 
-/// Whether a node has an intact copy of a model, may keep it, shares it with others, and stays in the cluster.
+/// Whether a node is the team's own, has an intact copy of a model, shares it with others, and stays in the cluster.
 fn is_reliable_holder(
     state: &ClusterState,
     id: NodeId,
@@ -115,13 +113,14 @@ fn is_reliable_holder(
     model: &ModelRecord,
     now_s: u64,
 ) -> bool {
-    let is_barred =
-        matches!(policy_allows_copy(state, id, &model.name), Err(Rejected::Private | Rejected::Unapproved));
+    // A rented Mac deletes its models when its lease ends.
+    let is_own =
+        state.nodes.get(&id).is_some_and(|record| record.approved && record.role != MachineRole::Rented);
     node.stored.iter().any(|own| own.is_same_version(model))
         // After a failed load, the node's files may be damaged.
         && !node.failed.contains(&model.name)
         && !node.report_age.is_late()
-        && !is_barred
+        && is_own
         && node.audience.is_team()
         && !is_departing(state, id, node.stored.iter(), now_s)
 }

@@ -37,12 +37,18 @@ fn at_the_limit_new_records_are_taken_and_the_oldest_month_keeps_its_sums() {
 
     ledger.max_bytes = 20_000;
     ledger.add_records(lines(TODAY_S, 0..3), None).unwrap();
-    assert!(ledger.filling_folder().is_some() && ledger.full_folder().is_none());
+    assert!(ledger.full_folder().is_none());
     assert_eq!(ledger.month_to_compact(TODAY_S).unwrap(), Some(before.month));
     compact_december(&ledger);
 
     assert_eq!(ledger.month_to_compact(TODAY_S).unwrap(), None);
-    assert!(ledger.filling_folder().is_none() && foreign.exists());
+    assert!(foreign.exists());
+    let names = fs::read_dir(foreign.parent().unwrap()).unwrap().map(|entry| entry.unwrap().path());
+    let archives = Vec::from_iter(names.filter(|path| path.to_string_lossy().contains("/requests-")));
+    let [archive] = &archives[..] else { panic!("{archives:?}") };
+    let kept =
+        std::io::read_to_string(flate2::read::GzDecoder::new(fs::File::open(archive).unwrap())).unwrap();
+    assert!(kept.lines().eq(lines(DECEMBER_S, 0..200)));
     assert_eq!(december(&numbered(root.path(), 1)), Summary { is_compacted: true, ..before });
     let found = single_requests(&ledger);
     assert_eq!(found.requests.len(), 5);

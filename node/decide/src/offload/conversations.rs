@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::{ModelName, Request};
+use pomona_common::{CacheScope, ModelName, Request};
 use pomona_routing::affinity::PREFIX_TTL;
 
 const MAX_CONVERSATIONS: usize = 128;
@@ -14,7 +14,7 @@ const MAX_TOKENS: usize = 4_000_000;
 #[derive(Debug, Clone)]
 pub(super) struct Turn {
     model: ModelName,
-    cache_salt: u64,
+    scope: CacheScope,
     prompt: Arc<[u32]>,
     /// Length of the prefix that all later turns repeat.
     stable: usize,
@@ -32,7 +32,7 @@ impl Turn {
         };
         Self {
             model: request.model.clone(),
-            cache_salt: request.cache_salt,
+            scope: request.cache_scope(),
             prompt: request.prompt.clone(),
             stable,
             is_in_tool_loop,
@@ -42,7 +42,7 @@ impl Turn {
     /// Tokens shared with an earlier turn, if this one continues it. A common system prompt is not enough.
     fn continues(&self, earlier: &Self) -> Option<usize> {
         let stable = earlier.prompt.get(..earlier.stable).filter(|stable| !stable.is_empty())?;
-        let is_same_scope = self.model == earlier.model && self.cache_salt == earlier.cache_salt;
+        let is_same_scope = self.model == earlier.model && self.scope == earlier.scope;
         (is_same_scope && self.prompt.starts_with(stable)).then(|| {
             let rest = self.prompt.iter().zip(earlier.prompt.iter()).skip(stable.len());
             stable.len() + rest.take_while(|(now, before)| now == before).count()

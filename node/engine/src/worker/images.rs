@@ -3,7 +3,7 @@
 use pomona_common::failure::InvalidCode;
 use pomona_common::request::PromptImage;
 use pomona_common::vision::{MIN_IMAGE_TOKENS, is_image_id};
-use pomona_common::{Failure, ModelName, Request, Task};
+use pomona_common::{CacheScope, Failure, ModelName, Request, Task};
 use pomona_sched::ImageSpan;
 
 use super::lane::Lane;
@@ -17,7 +17,7 @@ pub struct VerifiedRequest(Box<Request>);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ImageKey {
     pub(crate) model: ModelName,
-    salt: u64,
+    scope: CacheScope,
     /// Its first ids, which are hashes of its file and size.
     ids: Vec<u32>,
 }
@@ -99,7 +99,7 @@ impl SequenceImages {
         })?;
         let key = |image: &PromptImage| ImageKey {
             model: request.model.clone(),
-            salt: request.cache_salt,
+            scope: request.cache_scope(),
             ids: ids_of(image, &request.prompt).take(MIN_IMAGE_TOKENS as usize).collect(),
         };
         let keys = request.images.iter().map(key).collect();

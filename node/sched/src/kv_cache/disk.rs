@@ -13,7 +13,7 @@ pub(super) mod copy;
 
 use std::time::Duration;
 
-use pomona_common::{ModelName, limits};
+use pomona_common::{CacheScope, ModelName, limits};
 
 use super::checkpoints::GENERATION_PROMPT_TOKENS;
 use super::row::{Rank, Row, common_prefix, serves};
@@ -41,7 +41,7 @@ const MAX_UNSAVED_TOKENS: u32 = 16_384;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavePlan {
     pub model: ModelName,
-    pub salt: u64,
+    pub scope: CacheScope,
     /// The tokens of the longest prefix to save.
     pub tokens: Vec<u32>,
     /// Ascending lengths of the prefixes to save. Each gets a tail, the snapshot from which it can be resumed.
@@ -97,7 +97,7 @@ impl SavePlan {
     pub(crate) fn is_continued_by(&self, prompt: Prompt<'_>) -> bool {
         let shared =
             if prompt.message_ends().0 > self.question_end { self.question_end } else { self.prompt_end };
-        (prompt.model, prompt.salt) == (&self.model, self.salt)
+        (prompt.model, prompt.scope) == (&self.model, self.scope)
             && prompt.tokens.starts_with(&self.tokens[..shared as usize])
     }
 
@@ -142,9 +142,9 @@ fn longest_reusable(rows: &[(&Row, u32)], limit: u32) -> u32 {
 }
 
 impl KvCache {
-    /// The KV rows with this model and salt, each with the length of its common prefix with `tokens`.
-    fn sharing(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> Vec<(&Row, u32)> {
-        let rows = self.rows.values().filter(|row| row.is_in_scope(model, salt));
+    /// The KV rows with this model and scope, each with the length of its common prefix with `tokens`.
+    fn sharing(&self, model: &ModelName, scope: CacheScope, tokens: &[u32]) -> Vec<(&Row, u32)> {
+        let rows = self.rows.values().filter(|row| row.is_in_scope(model, scope));
         rows.map(|row| (row, common_prefix(&row.tokens, tokens))).collect()
     }
 
@@ -152,7 +152,7 @@ impl KvCache {
     pub(crate) fn note_on_disk(&mut self, plan: &SavePlan) {
         let prompt = &plan.tokens[..plan.prompt_end as usize];
         for row in self.rows.values_mut() {
-            row.is_on_disk |= row.is_in_scope(&plan.model, plan.salt) && row.tokens.starts_with(prompt);
+            row.is_on_disk |= row.is_in_scope(&plan.model, plan.scope) && row.tokens.starts_with(prompt);
         }
     }
 
@@ -169,7 +169,7 @@ impl KvCache {
         if len < least {
             return None;
         }
-        let rows = self.sharing(turn.model, turn.salt, turn.tokens);
+        let rows = self.sharing(turn.model, turn.scope, turn.tokens);
         let reusable = |limit: u32| {
             let end = longest_reusable(&rows, end_before(turn.images, limit));
             (end >= BLOCK_TOKENS && end == end_before(turn.images, end)).then_some(end)
@@ -192,7 +192,7 @@ impl KvCache {
         tails.sort_unstable();
         Some(SavePlan {
             model: turn.model.clone(),
-            salt: turn.salt,
+            scope: turn.scope,
             tokens: turn.tokens[..*tails.last()? as usize].to_vec(),
             tails,
             prompt_end,
@@ -204,8 +204,8 @@ impl KvCache {
     }
 
     /// Length of the longest prefix of `tokens` that can be resumed from any KV row, running or cached.
-    pub(crate) fn exportable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
-        longest_reusable(&self.sharing(model, salt, tokens), u32::MAX)
+    pub(crate) fn exportable(&self, model: &ModelName, scope: CacheScope, tokens: &[u32]) -> u32 {
+        longest_reusable(&self.sharing(model, scope, tokens), u32::MAX)
     }
 
     /// Finds a row in memory that holds the KV of `tokens`. If `is_tail` is set, the row must also be able to supply
@@ -213,12 +213,12 @@ impl KvCache {
     pub(crate) fn source(
         &self,
         model: &ModelName,
-        salt: u64,
+        scope: CacheScope,
         tokens: &[u32],
         is_tail: bool,
     ) -> Option<KvSource> {
         let len = tokens.len() as u32;
-        let has_tokens = |row: &&Row| row.is_in_scope(model, salt) && row.tokens.starts_with(tokens);
+        let has_tokens = |row: &&Row| row.is_in_scope(model, scope) && row.tokens.starts_with(tokens);
         self.rows.values().filter(has_tokens).find_map(|row| {
             let checkpoint = if !is_tail || row.can_truncate(len) {
                 None
@@ -247,7 +247,7 @@ impl KvCache {
     /// Whether running this prompt to completion may truncate unexpired cached rows or drop their checkpoints.
     /// Snapshots that are not yet on disk would then be lost.
     pub(crate) fn may_trim_rows(&self, prompt: Prompt<'_>, size: RowSize, now: Duration) -> bool {
-        let rows = self.sharing(prompt.model, prompt.salt, prompt.tokens);
+        let rows = self.sharing(prompt.model, prompt.scope, prompt.tokens);
         let cached = longest_reusable(&rows, u32::MAX);
         let cuts = prompt.boundaries.iter().filter(|at| **at > cached).count().max(1) as u64;
         let checkpoints = cuts * self.cost(prompt.model).checkpoint(prompt.tokens.len() as u32);

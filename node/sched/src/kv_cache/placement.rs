@@ -2,11 +2,11 @@
 //!
 //! A *row* is the contiguous KV buffer of one sequence, and a *slab* is an allocation that holds one or more rows. A
 //! *checkpoint* is a snapshot of a row's recurrent (Mamba-style) states and sliding windows at one token position. A
-//! *turn* is one request of a conversation. Only prompts with the same *salt* (tenant key) share prefixes.
+//! *turn* is one request of a conversation. Only prompts with the same *scope* share prefixes.
 
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::{CacheScope, Class, ModelName};
 
 use super::eviction::Reclaim;
 use super::row::{Row, common_prefix, serves};
@@ -29,7 +29,7 @@ const MAX_SLAB_GROWTH: u32 = 32;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Prompt<'a> {
     pub(crate) model: &'a ModelName,
-    pub(crate) salt: u64,
+    pub(crate) scope: CacheScope,
     pub(crate) tokens: &'a [u32],
     /// Token positions where the system prompt, the last user message and the last message end, in ascending order.
     /// Later prompts are expected to share these prefixes. Empty if the prompt is not a chat.
@@ -52,7 +52,7 @@ impl Prompt<'_> {
         Row {
             model: self.model.clone(),
             cost,
-            salt: self.salt,
+            scope: self.scope,
             slot,
             tokens: Vec::new(),
             ring_start: 0,
@@ -116,11 +116,11 @@ struct Hit {
 }
 
 impl KvCache {
-    /// Matches a prompt against all KV rows with the same model and salt. The prompt's last token is never matched,
+    /// Matches a prompt against all KV rows with the same model and scope. The prompt's last token is never matched,
     /// since it must be computed to get logits.
     fn hits(&self, prompt: Prompt<'_>) -> impl Iterator<Item = Hit> {
         let tokens = &prompt.tokens[..prompt.tokens.len().saturating_sub(1)];
-        let is_peer = move |row: &Row| prompt.reads_cache && row.is_in_scope(prompt.model, prompt.salt);
+        let is_peer = move |row: &Row| prompt.reads_cache && row.is_in_scope(prompt.model, prompt.scope);
         let rows = self.rows.iter().filter(move |(_, row)| is_peer(row));
         rows.map(move |(id, row)| {
             let common = common_prefix(&row.tokens, tokens);
@@ -161,14 +161,14 @@ impl KvCache {
             return 0;
         };
         let head = &prompt.tokens[..prompt.tokens.len().saturating_sub(1).min(HISTORY_TOKENS)];
-        let recent = model.history.iter().filter(|(salt, _)| *salt == prompt.salt);
+        let recent = model.history.iter().filter(|(scope, _)| *scope == prompt.scope);
         let mut shared: Vec<_> = recent.map(|(_, tokens)| common_prefix(tokens, head)).collect();
         shared.extend(hits.iter().map(|hit| hit.common).chain(waiting.iter().copied()));
 
         if model.history.len() == HISTORY_PROMPTS {
             model.history.pop_front();
         }
-        model.history.push_back((prompt.salt, head.to_vec()));
+        model.history.push_back((prompt.scope, head.to_vec()));
 
         if hits.iter().max_by_key(|hit| hit.common).is_some_and(|hit| hit.is_next_turn && hit.reusable > 0) {
             return 0;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName};
+use pomona_common::{CacheScope, Class, ModelName};
 
 use super::{MAX_SHARED_CAPACITY, RowSize};
 use crate::kv_pool::{CheckpointId, KvSlot, SlabId};
@@ -48,7 +48,7 @@ const CHAT_PROTECTION: Duration = Duration::from_secs(3600);
 pub(super) struct Row {
     pub(super) model: ModelName,
     pub(super) cost: RowCost,
-    pub(super) salt: u64,
+    pub(super) scope: CacheScope,
     pub(super) slot: KvSlot,
     /// The tokens whose KV the row holds.
     pub(super) tokens: Vec<u32>,
@@ -99,8 +99,8 @@ impl Row {
         self.len() > MAX_SHARED_CAPACITY
     }
 
-    pub(super) fn is_in_scope(&self, model: &ModelName, salt: u64) -> bool {
-        self.salt == salt && self.model == *model
+    pub(super) fn is_in_scope(&self, model: &ModelName, scope: CacheScope) -> bool {
+        self.scope == scope && self.model == *model
     }
 
     /// Whether a prompt that shares `common` leading tokens with this row is its conversation's next turn.

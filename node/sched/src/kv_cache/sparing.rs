@@ -77,7 +77,7 @@ impl KvCache {
     pub(crate) fn shortfall(&self, spared: Spared, prompt: Prompt<'_>, bytes: u64, now: Duration) -> u64 {
         let is_its_own = |row: &Row| {
             row.is_long()
-                && row.is_in_scope(prompt.model, prompt.salt)
+                && row.is_in_scope(prompt.model, prompt.scope)
                 && row.is_continued_by(common_prefix(&row.tokens, prompt.tokens))
         };
         let pinned =

@@ -12,7 +12,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pomona_common::{Class, ModelName, limits};
+use pomona_common::{CacheScope, Class, ModelName, limits};
 
 use super::Scheduler;
 use crate::kv_cache::{KvSource, RowSize, SavePlan};
@@ -76,7 +76,7 @@ fn is_inline_completion(sequence: &Sequence) -> bool {
 }
 
 fn is_saved(sequence: &Sequence) -> bool {
-    sequence.class != Class::Batch && !is_inline_completion(sequence)
+    sequence.class != Class::Batch && !is_inline_completion(sequence) && !sequence.caching.stays_off_disk
 }
 
 impl Scheduler {
@@ -148,14 +148,20 @@ impl Scheduler {
     }
 
     /// Length of the longest prefix of `tokens` whose KV another engine could fetch from this one's memory.
-    pub fn exportable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
-        self.cache.exportable(model, salt, tokens)
+    pub fn exportable(&self, model: &ModelName, scope: CacheScope, tokens: &[u32]) -> u32 {
+        self.cache.exportable(model, scope, tokens)
     }
 
     /// Locates the cached KV of `tokens` in memory. If `is_tail` is set, the recurrent states and sliding windows after
     /// the last token are required too. `None` if the data has been evicted.
-    pub fn kv_source(&self, model: &ModelName, salt: u64, tokens: &[u32], is_tail: bool) -> Option<KvSource> {
-        self.cache.source(model, salt, tokens, is_tail)
+    pub fn kv_source(
+        &self,
+        model: &ModelName,
+        scope: CacheScope,
+        tokens: &[u32],
+        is_tail: bool,
+    ) -> Option<KvSource> {
+        self.cache.source(model, scope, tokens, is_tail)
     }
 
     /// Whether a sequence has to wait, because its admission would evict KV that is not saved yet.

@@ -44,6 +44,6 @@ fn prefills_prefix_of(running: &Sequence, waiting: &Sequence) -> bool {
 fn may_reuse(waiting: &Sequence, source: &Sequence) -> bool {
     source.class == Class::Batch
         && source.model == waiting.model
-        && source.caching.salt == waiting.caching.salt
+        && source.caching.scope == waiting.caching.scope
         && !waiting.caching.computes_whole_prompt
 }

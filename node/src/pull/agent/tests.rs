@@ -100,20 +100,14 @@ fn a_failure_names_the_proxy_without_its_password() {
         ("http_proxy", CLOSED, "NO_PROXY"),
         ("http_proxy", &refusing.url, "403"),
         ("ALL_PROXY", "socks5h://127.0.0.1:1", "SOCKS"),
+        ("ALL_PROXY", "socks5://127.0.0.1:1", "SOCKS"),
+        ("http_proxy", "socks4://127.0.0.1:1", "SOCKS"),
     ] {
         let agent = agent(&[(variable, &url.replace("//", "//me:secret@"))]);
         let why = status(&agent, &mirror.url).unwrap_err();
         assert!(why.contains(variable) && why.contains(word) && !why.contains("secret"), "{why}");
     }
     assert!(mirror.heads().is_empty());
-}
-
-#[test]
-fn a_socks_proxy_that_releases_passed_by_is_still_passed_by_and_named() {
-    let mirror = StandIn::start(OK);
-    let agent = agent(&[("ALL_PROXY", "socks5://127.0.0.1:1")]);
-    assert_eq!(status(&agent, &mirror.url), Ok(200));
-    assert!(status(&agent, CLOSED).is_err_and(|why| why.contains("SOCKS") && why.contains("ALL_PROXY")));
 }
 
 #[test]
@@ -144,9 +138,12 @@ fn a_proxy_gets_a_wrong_password_once_and_is_asked_again_after_other_refusals() 
 }
 
 #[test]
-fn pulls_trust_the_usual_roots() {
+fn pulls_trust_the_usual_roots_and_read_them_only_for_tls() {
     let agent = agent(&[]);
-    let RootCerts::Specific(roots) = agent.tls.root_certs() else {
+    assert_eq!(status(&agent, &StandIn::start(OK).url), Ok(200));
+    assert!(agent.tls.get().is_none());
+
+    let RootCerts::Specific(roots) = agent.tls().root_certs() else {
         panic!("only the built-in roots count");
     };
     assert_eq!(roots.len(), trusted_roots().len());

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use pomona_common::RequestId;
+use pomona_common::{CacheScope, RequestId};
 use serde::{Deserialize, Serialize};
 
 use super::invalid;
@@ -21,6 +21,9 @@ pub struct Request {
     #[serde(default)]
     pub other_layout: Option<String>,
     pub salt: u64,
+    /// See [`CacheScope::machine`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub machine: u64,
     /// Whether a prefix can be continued only with the states and windows at its end.
     pub needs_tail: bool,
     /// Number of tokens that the target has.
@@ -31,7 +34,16 @@ pub struct Request {
     pub tokens: Vec<u32>,
 }
 
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(value: &u64) -> bool {
+    *value == 0
+}
+
 impl Request {
+    pub fn scope(&self) -> CacheScope {
+        CacheScope { salt: self.salt, machine: self.machine }
+    }
+
     pub fn parse(message: &[u8]) -> io::Result<Self> {
         let mut request: Self =
             serde_json::from_slice(message).map_err(|_| invalid("a request is malformed"))?;

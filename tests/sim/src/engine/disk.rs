@@ -193,7 +193,7 @@ mod tests {
         let cost = RowCost::from(1 << 20);
         let turn = CopiedTurn {
             model: &"m".parse().unwrap(),
-            salt: 0,
+            scope: pomona_common::CacheScope::default(),
             tokens: &vec![id; len as usize],
             prompt_len: len,
             boundaries: &[len],

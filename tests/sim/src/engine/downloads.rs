@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{ModelName, NodeId, Request};
+use pomona_common::{CacheScope, ModelName, NodeId, Request};
 use pomona_sched::{
     BLOCK_TOKENS, CopyPlan, FetchProgress, MIN_FETCHED_TOKENS, RowCost, SequenceId, restore_target,
 };
@@ -108,11 +108,11 @@ impl Engine {
     }
 
     /// The longest prefix of these tokens that it can send, from memory or disk.
-    pub fn offerable(&self, model: &ModelName, salt: u64, tokens: &[u32]) -> u32 {
+    pub fn offerable(&self, model: &ModelName, scope: CacheScope, tokens: &[u32]) -> u32 {
         let needs_tail = self.models.get(model).is_none_or(|record| row_cost(record).has_checkpoints());
         let stored = self.disk.as_ref().map(|disk| disk.find(model, tokens));
         let on_disk = stored.map_or(0, |stored| stored.prefix().restorable(needs_tail));
-        self.scheduler.exportable(model, salt, tokens).max(on_disk)
+        self.scheduler.exportable(model, scope, tokens).max(on_disk)
     }
 
     /// Takes a peer's offer: its longest prefix for each wanted end.

@@ -39,7 +39,7 @@ impl Engine {
         };
         let is_in_memory = |end: u32, is_tail: bool| {
             let tokens = &plan.tokens[..end as usize];
-            self.scheduler.kv_source(&plan.model, plan.salt, tokens, is_tail).is_some()
+            self.scheduler.kv_source(&plan.model, plan.scope, tokens, is_tail).is_some()
         };
         if !is_in_memory(plan.prompt_end, false) {
             return false;

@@ -24,7 +24,7 @@ impl Engine {
         let tokens = [&request.prompt[..], &request.resume[..]].concat();
         let turn = CopiedTurn {
             model: &request.model,
-            salt: request.cache_salt,
+            scope: request.cache_scope(),
             tokens: &tokens,
             prompt_len: request.prompt.len() as u32,
             boundaries: &request.hints.boundaries,

@@ -73,7 +73,7 @@ impl World {
         let (engine, request) = (&self.nodes[self.serving(source)?].engine, &download.request);
         let longest = |end: &u32| {
             let tokens = &download.tokens[..*end as usize];
-            engine.offerable(&request.model, request.cache_salt, tokens)
+            engine.offerable(&request.model, request.cache_scope(), tokens)
         };
         Some(download.ends.iter().map(longest).collect())
     }

@@ -24,9 +24,13 @@ fn has_own_check(facts: &Facts, item: &Item) -> bool {
             facts.own.as_ref().is_some_and(|own| item.node == Some(own.id))
         }
         Topic::Network | Topic::Certificate => facts.is_coordinator,
-        Topic::Callers | Topic::Ticket | Topic::Lease | Topic::JobStorage | Topic::Expiry | Topic::Other => {
-            false
-        }
+        Topic::PlainHttp
+        | Topic::Callers
+        | Topic::Ticket
+        | Topic::Lease
+        | Topic::JobStorage
+        | Topic::Expiry
+        | Topic::Other => false,
     }
 }
 

@@ -107,7 +107,7 @@ export function rotation() {
     h("h2", {}, `Rotate ${key.name}`),
     hint("The key gets a new secret. The current one works until the grace period ends; with 0 it stops at once."),
     form(
-      ({ hours }) => report(rotate(key, Number(hours)), ""),
+      ({ hours }) => report(rotate(key, Number(hours)), (reply) => unconfirmedNote(reply, "the old secret").trim()),
       field("Grace period (hours)", { ...grace, required: true }),
       primary("Issue new secret", null),
       button("Cancel", dismiss),
@@ -117,8 +117,10 @@ export function rotation() {
 
 /** @param {Key} key @param {number} hours */
 async function rotate({ id }, hours) {
-  issue(await admin("POST", `keys/${id}/rotation`, { grace_s: 3600 * hours }));
+  const reply = await admin("POST", `keys/${id}/rotation`, { grace_s: 3600 * hours });
+  issue(reply);
   rotating = null;
+  return reply;
 }
 
 /** @param {Key} key */
@@ -134,5 +136,16 @@ function revoke({ id, name }) {
   };
   const ahead = clusterStatus()?.nodes_ahead?.map((node) => node.name).join(", ");
   const warning = ahead ? ` It still works on ${ahead}: see "Needs attention" in the overview.` : "";
-  report(admin("DELETE", `keys/${id}`).then(forget), `Revoked the key ${name}.${warning}`);
+  const revoked = admin("DELETE", `keys/${id}`).then((reply) => {
+    forget();
+    return reply;
+  });
+  report(revoked, (reply) => `Revoked the key ${name}.${warning}${unconfirmedNote(reply, "it")}`);
+}
+
+/** @param {Withdrawal} reply @param {string} what */
+function unconfirmedNote({ unconfirmed }, what) {
+  if (!unconfirmed) return "";
+  const names = [...unconfirmed.machines, ...unconfirmed.absent_laptops].join(", ");
+  return ` These machines have not confirmed the change, and may still admit ${what}: ${names}.`;
 }

@@ -69,6 +69,7 @@ impl Site<'_> {
         if role == MachineRole::Rented && !policy.is_in_pool(role) && !policy.pins.contains(&self.id) {
             return Err(Rejected::OtherPool(role));
         }
+        self.may_receive(model)?;
         if self.stored(model).is_some() {
             return Err(Rejected::OtherContents);
         }
@@ -143,6 +144,7 @@ impl Site<'_> {
         if self.is_barred_from(model) {
             return Err(Rejected::Private);
         }
+        self.may_receive(model)?;
         match self.stored(model) {
             Some(own) if own.digests == model.digests => Ok(()),
             Some(_) => Err(Rejected::OtherContents),

@@ -71,7 +71,7 @@ impl Copies {
             return Err(overloaded("too many standby copies are waiting on this node"));
         }
         let weights = &request.digests.weights;
-        let chain = parts.chain(&request.model, weights, &layout(&lane.kv), request.cache_salt);
+        let chain = parts.chain(&request.model, weights, &layout(&lane.kv), request.cache_scope());
         let chain = chain.ok_or_else(|| failure(Problem::NoDiskCache))?;
         let socket = socket.map(|(_, socket)| socket);
         self.jobs.push_back((id, Job::new(request, socket, chain, lane, now)));

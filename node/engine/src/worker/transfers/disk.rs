@@ -6,7 +6,7 @@ use std::time::Duration;
 use pomona_common::machine::report::EngineBuild;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::protocol::engine::DiskCacheSettings;
-use pomona_common::{ModelName, Request};
+use pomona_common::{CacheScope, ModelName, Request};
 use pomona_sched::Scheduler;
 use pomona_store::blocks::{BlockStore, Chain};
 
@@ -60,8 +60,8 @@ impl DiskCache {
         self.store.as_ref()
     }
 
-    pub(super) fn allows(&self, salt: u64) -> bool {
-        self.scopes.contains(&salt)
+    pub(super) fn allows(&self, scope: CacheScope) -> bool {
+        self.scopes.contains(&scope.salt)
     }
 
     pub(super) fn weights(&self, model: &ModelName) -> Option<&str> {
@@ -76,17 +76,17 @@ impl DiskCache {
         self.weights.remove(model);
     }
 
-    /// Start of the names of blocks that were computed without the `wrong` fast paths; `None` if this salt may not use
+    /// Start of the names of blocks that were computed without the `wrong` fast paths; `None` if this scope may not use
     /// the disk.
     pub(super) fn chain(
         &self,
         weights: &str,
         layout: &str,
-        salt: u64,
+        scope: CacheScope,
         wrong: &BTreeSet<FastPath>,
     ) -> Option<Chain> {
-        let store = self.store().filter(|_| self.allows(salt))?;
-        let origin = format!("{layout}|{}|{:?}", self.build, &self.disabled | wrong);
-        Some(store.chain(weights, &origin, salt))
+        let store = self.store().filter(|_| self.allows(scope))?;
+        let origin = format!("{layout}|{}|{:?}|{}", self.build, &self.disabled | wrong, scope.machine);
+        Some(store.chain(weights, &origin, scope.salt))
     }
 }

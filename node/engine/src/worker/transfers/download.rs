@@ -39,6 +39,7 @@ impl PeerDownload {
             layout: layout(own),
             other_layout: other.as_ref().map(layout),
             salt: request.cache_salt,
+            machine: request.cache_scope().machine,
             needs_tail: own.cost().has_checkpoints(),
             cached: wanted.cached,
             checkpoints: wanted.checkpoints,

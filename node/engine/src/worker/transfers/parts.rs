@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use pomona_common::ModelName;
+use pomona_common::{CacheScope, ModelName};
 use pomona_sched::{Scheduler, Tuning};
 use pomona_store::blocks::Chain;
 
@@ -22,17 +22,23 @@ pub(crate) struct Parts<'a> {
 }
 
 impl Parts<'_> {
-    /// Start of the names of blocks on disk; `None` if this salt may not use the disk.
-    pub(super) fn chain(self, model: &ModelName, weights: &str, layout: &str, salt: u64) -> Option<Chain> {
+    /// Start of the names of blocks on disk; `None` if this scope may not use the disk.
+    pub(super) fn chain(
+        self,
+        model: &ModelName,
+        weights: &str,
+        layout: &str,
+        scope: CacheScope,
+    ) -> Option<Chain> {
         // KV from a fast path that was found wrong since must not be read.
         let wrong = self.tuner.tuning(model).map(Tuning::wrong_defaults).unwrap_or_default();
-        self.disk.chain(weights, layout, salt, &wrong)
+        self.disk.chain(weights, layout, scope, &wrong)
     }
 
     /// The same for a loaded model.
-    pub(super) fn model_chain(self, model: &ModelName, salt: u64) -> Option<Chain> {
+    pub(super) fn model_chain(self, model: &ModelName, scope: CacheScope) -> Option<Chain> {
         let weights = self.disk.weights(model)?;
-        self.chain(model, weights, &layout(&self.models.lane(model)?.kv), salt)
+        self.chain(model, weights, &layout(&self.models.lane(model)?.kv), scope)
     }
 }
 

@@ -125,7 +125,7 @@ impl Restore {
         }
         // Windows and recurrent states are only in tails, so such a row continues only from one.
         let needs_tail = parts.models.lane(&request.model)?.kv.cost().has_checkpoints();
-        let path = BlockPath::new(parts.model_chain(&request.model, request.cache_salt)?, tokens);
+        let path = BlockPath::new(parts.model_chain(&request.model, request.cache_scope())?, tokens);
         let end = path.stored_end(parts.disk.store()?, cached..tokens.len() as u32, needs_tail)?;
         let extents = extents(cached, &[end], needs_tail);
         let ids = extents.iter().map(|extent| path.id(*extent)).collect();

@@ -82,7 +82,7 @@ impl Saves {
         let dropped = scheduler.take_dropped_models();
         self.queue.retain(|save| save.retired.is_some() || !dropped.contains(&save.plan.model));
         for plan in scheduler.take_saves() {
-            let Some(chain) = parts.model_chain(&plan.model, plan.salt) else {
+            let Some(chain) = parts.model_chain(&plan.model, plan.scope) else {
                 scheduler.cancel_deferred_save(&plan);
                 continue;
             };
@@ -104,7 +104,7 @@ impl Saves {
                 retired: None,
             });
         }
-        self.queue.retain(|save| parts.disk.allows(save.plan.salt));
+        self.queue.retain(|save| parts.disk.allows(save.plan.scope));
     }
 
     /// The model whose canary the oldest save waits for.
@@ -276,7 +276,7 @@ impl Saves {
 
 fn find_in_rows(plan: &SavePlan, extent: Extent, scheduler: &Scheduler) -> Option<KvSource> {
     let tokens = &plan.tokens[..extent.end as usize];
-    scheduler.kv_source(&plan.model, plan.salt, tokens, extent.is_tail)
+    scheduler.kv_source(&plan.model, plan.scope, tokens, extent.is_tail)
 }
 
 impl Save {

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mlx_rs::error::Exception;
-use pomona_common::ModelName;
 use pomona_common::limits::{KV_TRANSFERS, KV_UPLOAD_QUEUE_BYTES};
+use pomona_common::{CacheScope, ModelName};
 use pomona_sched::{KvSource, Scheduler, restore_target};
 use pomona_store::blocks::BlockId;
+use pomona_store::transfer::StageRequest;
 use pomona_store::transfer::{Offer, Request, Upload};
 
 use super::blocks::{BlockPath, extents, layout};
@@ -31,6 +32,8 @@ pub(crate) struct Serve {
     model: ModelName,
     weights: String,
     salt: u64,
+    /// The scope that the target has named.
+    scope: CacheScope,
     held: Option<HeldRequest>,
     /// The target's tokens; `None` before the offer.
     tokens: Option<Vec<u32>>,
@@ -61,6 +64,7 @@ impl Serves {
                 model,
                 weights,
                 salt,
+                scope: CacheScope::default(),
                 held: None,
                 tokens: None,
                 uses_rows: false,
@@ -87,7 +91,7 @@ impl Serves {
         let mut callers = Vec::new();
         for serve in std::mem::take(&mut self.0) {
             match serve.upload.take_stage_request() {
-                Some(request) if serve.is_authorised(&request.weights, request.salt) => {
+                Some(request) if serve.admits_stage(&request) => {
                     callers.push(Caller { upload: serve.upload, model: serve.model, request, arrived: now });
                 }
                 Some(_) => tracing::info!("another node asked for a stage that its permit does not cover"),
@@ -137,8 +141,15 @@ impl Serves {
 }
 
 impl Serve {
-    fn is_authorised(&self, weights: &str, salt: u64) -> bool {
-        weights == self.weights && salt == self.salt
+    /// A permit has the request's salt. A rented target's has the number of its scope, so that it cannot name another
+    /// machine.
+    fn is_authorised(&self, request: &Request) -> bool {
+        request.weights == self.weights && [request.salt, request.scope().number()].contains(&self.salt)
+    }
+
+    /// A stage without a key is found by its request's id, which stands for the machine too.
+    fn admits_stage(&self, request: &StageRequest) -> bool {
+        request.weights == self.weights && [self.salt, 0].contains(&request.salt)
     }
 
     /// Whether steps are worth interrupting: the queue takes a whole batch.
@@ -175,7 +186,8 @@ impl Serve {
 
     /// Offers the longest prefix in memory or on disk, and before it the checkpoints that the target wants.
     fn answer_request(&mut self, request: Request, parts: Parts<'_>, scheduler: &Scheduler) {
-        let is_authorised = self.is_authorised(&request.weights, request.salt);
+        let is_authorised = self.is_authorised(&request);
+        self.scope = request.scope();
         let own_layout = parts.models.lane(&self.model).map(|lane| layout(&lane.kv));
         let other_layout = self.better_layout(&request, own_layout.as_deref(), parts);
         let chosen = other_layout.unwrap_or(&request.layout);
@@ -214,10 +226,10 @@ impl Serve {
     /// Names the blocks of a request on disk; `None` if it may not read them. The layout is part of the names, so the
     /// disk needs no loaded model.
     fn disk_path<'a>(&self, request: &'a Request, layout: &str, parts: Parts<'_>) -> Option<BlockPath<'a>> {
-        if !self.is_authorised(&request.weights, request.salt) {
+        if !self.is_authorised(request) {
             return None;
         }
-        let chain = parts.chain(&self.model, &self.weights, layout, self.salt)?;
+        let chain = parts.chain(&self.model, &self.weights, layout, request.scope())?;
         Some(BlockPath::new(chain, &request.tokens))
     }
 
@@ -253,7 +265,7 @@ impl Serve {
         scheduler: &Scheduler,
     ) -> Option<u32> {
         let tokens = request.tokens.get(..limit as usize)?;
-        let in_rows = self.uses_rows.then(|| scheduler.exportable(&self.model, self.salt, tokens));
+        let in_rows = self.uses_rows.then(|| scheduler.exportable(&self.model, self.scope, tokens));
         let on_disk = match (path, parts.disk.store()) {
             (Some(path), Some(store)) => path.stored_end(store, request.cached..limit, request.needs_tail),
             _ => None,
@@ -265,7 +277,7 @@ impl Serve {
     fn next_source(&self, scheduler: &Scheduler) -> Option<(Extent, KvSource)> {
         let (extent, _) = *self.blocks.front().filter(|_| self.uses_rows)?;
         let tokens = &self.tokens.as_ref()?[..extent.end as usize];
-        let source = scheduler.kv_source(&self.model, self.salt, tokens, extent.is_tail)?;
+        let source = scheduler.kv_source(&self.model, self.scope, tokens, extent.is_tail)?;
         Some((extent, source))
     }
 

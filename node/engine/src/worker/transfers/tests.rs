@@ -46,7 +46,7 @@ fn with_boundaries(boundaries: &[u32]) -> Hints {
 fn chain(engine: &Engine) -> Chain {
     let worker = &engine.worker;
     let parts = super::Parts { disk: &worker.transfers.disk, models: &worker.models, tuner: &worker.tuner };
-    parts.model_chain(&model_name(), 0).unwrap()
+    parts.model_chain(&model_name(), pomona_common::CacheScope::default()).unwrap()
 }
 
 fn has_mtp_head(engine: &Engine) -> bool {

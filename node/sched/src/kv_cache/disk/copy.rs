@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use pomona_common::ModelName;
+use pomona_common::{CacheScope, ModelName};
 
 use super::{ANSWER_DIVISOR, BLOCK_TOKENS, SavePlan, further_tails};
 use crate::kv_cache::MIN_STATE_TOKENS;
@@ -27,7 +27,7 @@ const OFFER_MARGIN: u32 = MIN_STATE_TOKENS + BLOCK_TOKENS / 8;
 #[derive(Debug, Clone, Copy)]
 pub struct CopiedTurn<'a> {
     pub model: &'a ModelName,
-    pub salt: u64,
+    pub scope: CacheScope,
     /// The prompt and the generated tokens.
     pub tokens: &'a [u32],
     pub prompt_len: u32,
@@ -103,7 +103,7 @@ pub fn plan_copy(turn: CopiedTurn<'_>, stored: StoredPrefix<'_>) -> CopyVerdict 
     let question_end = turn.boundaries.get(1).map_or(prompt_end, |at| prompt_end.min(*at));
     let mut save = SavePlan {
         model: turn.model.clone(),
-        salt: turn.salt,
+        scope: turn.scope,
         tokens: turn.tokens[..end as usize].to_vec(),
         tails: Vec::new(),
         prompt_end,

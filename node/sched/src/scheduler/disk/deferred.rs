@@ -42,7 +42,7 @@ impl Deferred {
 
     fn tails_in(&self, cache: &KvCache) -> usize {
         let plan = &self.plan;
-        let source = |end: &u32| cache.source(&plan.model, plan.salt, &plan.tokens[..*end as usize], true);
+        let source = |end: &u32| cache.source(&plan.model, plan.scope, &plan.tokens[..*end as usize], true);
         plan.tails.iter().filter_map(source).count()
     }
 }

@@ -1,4 +1,4 @@
-use pomona_common::EngineKnobs;
+use pomona_common::{CacheScope, EngineKnobs};
 
 use super::*;
 use crate::caching::{Caching, FollowUp};
@@ -125,13 +125,14 @@ fn thirty_turns_leave_only_the_tails_of_the_last() {
 fn a_save_finds_its_checkpoint_after_the_next_turn_has_begun() {
     let mut scheduler = scheduler(RECURRENT, 1 << 30);
     let plan = run(&mut scheduler, turn(1, 8000, 500)).unwrap();
-    let tail = |scheduler: &Scheduler, end| scheduler.kv_source(&plan.model, 0, &plan.tokens[..end], true);
+    let tail =
+        |scheduler: &Scheduler, end| scheduler.kv_source(&plan.model, plan.scope, &plan.tokens[..end], true);
     assert_eq!(tail(&scheduler, 8499).unwrap().checkpoint, None);
     scheduler.submit(turn(2, 8100, 1), NOW).unwrap();
     scheduler.admit(NOW);
     assert!(tail(&scheduler, 7996).unwrap().checkpoint.is_some());
     assert_eq!(tail(&scheduler, 8499), None);
-    let exportable = |salt| scheduler.exportable(&plan.model, salt, &plan.tokens);
+    let exportable = |salt| scheduler.exportable(&plan.model, CacheScope { salt, machine: 0 }, &plan.tokens);
     assert_eq!([0, 1].map(exportable), [7996, 0]);
 }
 
@@ -141,7 +142,7 @@ fn a_prompt_that_would_evict_waits_for_the_save_but_not_for_ever() {
     let plan = run(&mut scheduler, turn(1, 8000, 2)).unwrap();
     scheduler.cancel_deferred_save(&plan);
     let mut other = turn(2, 8000, 2);
-    other.caching.salt = 1;
+    other.caching.scope.machine = 1;
     scheduler.submit(other, NOW).unwrap();
     assert_eq!(scheduler.admit(NOW), []);
     assert!(scheduler.are_saves_awaited());
@@ -160,7 +161,7 @@ fn a_prompt_that_evicts_only_expired_rows_does_not_wait() {
     let mut scheduler = scheduler(ATTENTION, ATTENTION.of(10_000));
     run(&mut scheduler, turn(1, 2000, 2)).unwrap();
     let mut other = turn(2, 8000, 2);
-    other.caching.salt = 1;
+    other.caching.scope.machine = 1;
     scheduler.submit(other, NOW).unwrap();
     assert_eq!(scheduler.admit(NOW).len(), 1);
 }
@@ -171,7 +172,7 @@ fn an_inline_completion_neither_waits_for_saves_nor_is_saved() {
     run(&mut scheduler, turn(1, 8000, 2)).unwrap();
     let completion = NewSequence {
         is_unmarked: false,
-        caching: Caching { salt: 1, ..Caching::default() },
+        caching: Caching { scope: CacheScope { salt: 1, machine: 0 }, ..Caching::default() },
         ..turn(2, 8000, 2)
     };
     assert_eq!(run(&mut scheduler, completion), None);

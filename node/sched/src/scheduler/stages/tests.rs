@@ -101,7 +101,7 @@ fn no_prompt_reuses_the_row_of_a_stage() {
     assert_eq!(run(&mut scheduler, 100).len(), 10);
     let tokens: Vec<u32> = (1..=TOKENS).collect();
     assert_eq!(scheduler.cached_prefix(&model(), &tokens, &Caching::default()), 0);
-    assert_eq!(scheduler.exportable(&model(), 0, &tokens), 0);
+    assert_eq!(scheduler.exportable(&model(), pomona_common::CacheScope::default(), &tokens), 0);
 }
 
 #[test]

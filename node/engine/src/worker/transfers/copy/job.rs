@@ -129,7 +129,7 @@ impl Job {
         let stored = StoredPrefix { in_blocks, tails: &tails };
         let turn = CopiedTurn {
             model: &request.model,
-            salt: request.cache_salt,
+            scope: request.cache_scope(),
             tokens: &self.tokens,
             prompt_len: request.prompt.len() as u32,
             boundaries: &request.hints.boundaries,

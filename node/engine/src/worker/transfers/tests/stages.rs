@@ -102,7 +102,7 @@ impl Replicas {
     fn reusable(&mut self) -> u32 {
         let prompt = self.request.prompt.clone();
         let scheduler = &self.decoder().worker.scheduler;
-        scheduler.exportable(&model_name(), 0, &prompt)
+        scheduler.exportable(&model_name(), pomona_common::CacheScope::default(), &prompt)
     }
 
     fn computed(&self, stage: usize) -> u32 {

@@ -25,7 +25,7 @@ impl Target {
     fn copy(&mut self, cost: RowCost, boundaries: &[u32], len: u32, is_final: bool) -> CopyVerdict {
         let turn = CopiedTurn {
             model: &"m".parse().unwrap(),
-            salt: 0,
+            scope: pomona_common::CacheScope::default(),
             tokens: &vec![1; len as usize],
             prompt_len: boundaries.last().map_or(len, |end| end + 4),
             boundaries,

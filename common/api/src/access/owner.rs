@@ -1,0 +1,36 @@
+//! The secret with which a caller without a key shows that it runs as the owner of the state folder. Every account on
+//! a machine reaches its loopback ports.
+
+use std::path::Path;
+use std::{fs, io};
+
+use pomona_common::{StateFolder, durable};
+use sha2::{Digest, Sha256};
+
+use super::operators::random_secret;
+
+/// The request header with the [secret](owner_secret).
+pub const OWNER_HEADER: &str = "x-pomona-owner";
+
+/// Reads the secret of a state folder, and draws it if there is none.
+///
+/// # Errors
+/// The state folder cannot be written.
+pub fn owner_secret(state: &Path) -> io::Result<String> {
+    if let Some(secret) = stored(state) {
+        return Ok(secret);
+    }
+    let secret = random_secret()?;
+    durable::write(&StateFolder::new(state).owner_secret(), &secret)?;
+    Ok(secret)
+}
+
+/// Compares digests, so that the time tells nothing about the secret.
+pub(crate) fn is_owners(state: &Path, shown: &[u8]) -> bool {
+    stored(state).is_some_and(|secret| Sha256::digest(secret) == Sha256::digest(shown))
+}
+
+fn stored(state: &Path) -> Option<String> {
+    let secret = fs::read_to_string(StateFolder::new(state).owner_secret()).ok()?;
+    Some(secret.trim().to_owned()).filter(|secret| !secret.is_empty())
+}

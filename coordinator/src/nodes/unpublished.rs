@@ -1,0 +1,79 @@
+//! What a coordinator does for models that are not public. `pomona_decide::planner::needs_operator` has the rule.
+
+use std::collections::BTreeSet;
+
+use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::{ModelName, NodeId, limits};
+use pomona_decide::planner::needs_operator;
+use pomona_decide::{ClusterState, Command};
+
+use crate::nodes::inventory::inventory;
+use crate::nodes::order_book::Requester;
+use crate::nodes::rented::{is_of_team, is_rented};
+use crate::nodes::sessions::Sessions;
+
+/// Whether a node may not copy a model, because that takes an operator's pull, and none runs here.
+pub(crate) fn awaits_operator(
+    state: &ClusterState,
+    sessions: &Sessions,
+    node: NodeId,
+    model: &ModelName,
+) -> bool {
+    is_rented(state, node)
+        && !sessions.requested_copies(node, Requester::Operator).contains(model)
+        && state
+            .catalogue
+            .get(model)
+            .is_some_and(|record| needs_operator(state, &inventory(sessions), node, record))
+}
+
+/// Remembers the marks that a node of the team has just reported.
+pub(crate) fn remember_marks(state: &ClusterState, sessions: &Sessions, node: NodeId, facts: &NodeFacts) {
+    let mut marks = sessions.unstored_marks.lock();
+    if is_of_team(state, node) && marks.len() < limits::UNPUBLISHED_WEIGHTS {
+        marks.extend(facts.unpublished.iter().cloned());
+    }
+    marks.retain(|weights| !state.unpublished.contains(weights));
+}
+
+/// The commands that store them.
+pub(crate) fn due_marks(state: &ClusterState, sessions: &Sessions) -> Vec<Command> {
+    let marks = sessions.unstored_marks.lock();
+    marks
+        .iter()
+        .filter(|weights| !state.unpublished.contains(weights))
+        .cloned()
+        .map(Command::MarkUnpublished)
+        .collect()
+}
+
+/// The weights of a node that this coordinator knows to be marked.
+pub(crate) fn known_marks(state: &ClusterState, sessions: &Sessions, node: NodeId) -> BTreeSet<String> {
+    let Some(connected) = sessions.get(node) else {
+        return BTreeSet::new();
+    };
+    let snapshot = connected.snapshot();
+    let stored = snapshot.stored.iter().map(|record| &record.digests.weights);
+    stored
+        .filter(|weights| state.unpublished.contains(weights))
+        .chain(&snapshot.facts.unpublished)
+        .cloned()
+        .collect()
+}
+
+/// The models that a connected rented node lacks, and does not get for this reason alone.
+pub(crate) fn kept_off_rented(state: &ClusterState, sessions: &Sessions) -> Vec<ModelName> {
+    if !state.nodes.keys().any(|id| is_rented(state, *id)) {
+        return Vec::new();
+    }
+    let inventory = inventory(sessions);
+    let mut models = Vec::from_iter(state.catalogue.values());
+    models.retain(|model| {
+        let lacking =
+            inventory.iter().filter(|(_, node)| node.stored.iter().all(|own| own.name != model.name));
+        state.placement.policy(&model.name).pools.is_empty()
+            && !state.clouds.is_private(&model.name)
+            && lacking.into_iter().any(|(id, _)| needs_operator(state, &inventory, *id, model))
+    });
+    models.into_iter().map(|model| model.name.clone()).collect()
+}
