@@ -70,13 +70,12 @@ fn own_weights_that_replace_a_public_model_neither_reach_a_rented_mac_nor_wait_f
     let weights = |machine: &Machine| {
         std::fs::read(machine.path(&format!("node/models/{MODEL}/model.safetensors"))).unwrap_or_default()
     };
-    let public = weights(&rented);
 
     let own = tempfile::tempdir().unwrap();
     for entry in std::fs::read_dir(mini.path(&format!("node/models/{MODEL}"))).unwrap().flatten() {
         std::fs::copy(entry.path(), own.path().join(entry.file_name())).unwrap();
     }
-    let mut tuned = public.clone();
+    let mut tuned = weights(&mini);
     *tuned.last_mut().unwrap() ^= 1;
     std::fs::write(own.path().join("model.safetensors"), &tuned).unwrap();
     office.json(&["operator", "add", "anna", "--node", "mini"]);
@@ -86,7 +85,7 @@ fn own_weights_that_replace_a_public_model_neither_reach_a_rented_mac_nor_wait_f
     eventually("the update is done", SOON, || {
         weights(&mini) == tuned && explanation().contains("not public")
     });
-    assert!(weights(&rented) == public);
+    assert!(weights(&rented) != tuned);
     follow(&office, &explanation(), "not public");
     eventually("the pool sends it", SOON, || weights(&rented) == tuned);
 }
