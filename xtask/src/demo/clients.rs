@@ -67,11 +67,9 @@ impl DemoClients {
         });
     }
 
-    /// Each agent reads one long answer. Like real ones, they name no class.
-    pub(super) fn start_agents(&mut self, max_tokens: u32) {
-        for agent in 0..AGENTS {
-            self.spawn("an agent", move |shared| shared.read_long_answer(agent, max_tokens));
-        }
+    /// An agent reads one long answer. Like real ones, it names no class.
+    pub(super) fn start_agent(&mut self, agent: usize, max_tokens: u32) {
+        self.spawn("an agent", move |shared| shared.read_long_answer(agent, max_tokens));
     }
 
     /// Fails if any request has failed.

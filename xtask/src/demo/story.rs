@@ -60,11 +60,16 @@ impl Story<'_> {
     }
 
     fn agents_start_on_the_laptop(&mut self, max_tokens: u32) -> anyhow::Result<()> {
-        self.clients.start_agents(max_tokens);
+        // On a busy host one step for all prompts takes so long that the engine counts as silent, and loses its answers.
+        for agent in 0..AGENTS {
+            self.clients.start_agent(agent, max_tokens);
+            self.observe("an agent's answer begins", |_, received| {
+                Ok((received.agent_events[agent] > 0).then_some(()))
+            })?;
+        }
 
-        self.observe("the cool laptop answers all agents", |team, received| {
-            let have_begun = received.agent_events.iter().all(|events| *events > 0);
-            Ok((have_begun && agents_on_laptop(team)? == AGENTS).then_some(()))
+        self.observe("the cool laptop answers all agents", |team, _| {
+            Ok((agents_on_laptop(team)? == AGENTS).then_some(()))
         })?;
         self.say(&format!(
             "The laptop is cool at {COOL_WATTS} W, and answers its editor and {AGENTS} agents itself."
