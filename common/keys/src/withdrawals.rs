@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::learned::KeyCache;
 
-/// It sees each update before the cache does. A restore begins an epoch, so only a change within one is a withdrawal.
+/// Updates come here before the cache. A restore begins an epoch, so only a change within one is a withdrawal.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Withdrawals {

@@ -13,7 +13,7 @@ use crate::policy::key::KeyHash;
 pub struct RevivedKeys {
     /// The node has seen these leave the list.
     pub revoked: BTreeSet<KeyId>,
-    /// Its list from before the restore lacked these, which may also be newer than that list.
+    /// The node's list from before the restore lacked these, which may also be newer than that list.
     pub unlisted: BTreeMap<KeyId, FormerList>,
     /// The node has seen a rotation replace the secret that these have now.
     pub rotated: BTreeMap<KeyId, ReplacedSecret>,

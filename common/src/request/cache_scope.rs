@@ -3,7 +3,7 @@
 use crate::id::NodeId;
 use crate::policy::callers::CallerId;
 
-/// It is derived where a cache is. Requests carry only the salt, in which 0 means that they have no key.
+/// A scope is derived where a cache is. Requests carry only the salt, in which 0 means that they have no key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CacheScope {
     /// See [`KeyId::cache_salt`](crate::KeyId::cache_salt).

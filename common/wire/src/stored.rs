@@ -23,7 +23,7 @@ use crate::WireError;
 /// | 21 | feb0bb53, 60f85424, aab123f3 | grants for the machines of former coordinators (`Command::GrantFormerCoordinator`), default reasoning efforts (in `SetSampling`); between coordinators, the call that opens the team's endpoint (`OPEN_ENDPOINT_CODE`) |
 /// | 22 | 64868c94 | skipped numbers of coordinators (`Command::SkipCoordinatorNumbers`); between coordinators, the calls that ask whether one is retired, or has a quorum (`REMOVAL_CODE`, `QUORUM_CODE`) |
 /// | 23 | 24ce4933, 07cd7533 | uses of models that a wrong clock dated (`Command::CapUses`), prolonged keys (`ProlongKey`) |
-/// | 24 | 0.11.0 | weights that are not public (`Command::MarkUnpublished`); the ends of earlier epochs |
+/// | 24 | d0a97ee8 | weights that are not public (`Command::MarkUnpublished`); the ends of earlier epochs |
 pub const VERSION: u8 = 24;
 /// Oldest version of a coordinator that gets a session. Values that need no later one carry it.
 pub const OLDEST_PEER: u8 = 23;
