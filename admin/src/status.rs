@@ -165,7 +165,7 @@ pub struct NodeStatus {
     /// Whether it was told to stop. Its `state` is then `lost` or `away`, as scripts know it from releases.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
-    /// Whether it dials, but its Pomona is too old to get a session.
+    /// Whether the machine dials, but its Pomona is too old to get a session.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
     /// Whether its owner declines other people's requests now. Its `state` is that of its work for the owner.

@@ -53,7 +53,7 @@ impl ModelDigests {
         start + YES_NO_SUFFIX
     }
 
-    /// Whether it is such a reranker.
+    /// Whether the model is a reranker that answers yes or no.
     pub fn is_yes_no(&self) -> bool {
         self.weights.ends_with(YES_NO_SUFFIX)
     }

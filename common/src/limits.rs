@@ -209,7 +209,7 @@ pub const NODE_NAME_CHARS: usize = 64;
 pub const CONTROL_FRAME_BYTES: usize = 256 * 1024;
 /// One frame with a request. For another program's server it has the body, and its text once more.
 pub const REQUEST_FRAME_BYTES: usize = 2 * CHAT_BODY_BYTES;
-/// One frame of a token stream.
+/// A frame of a token stream.
 pub const STREAM_FRAME_BYTES: usize = 4 * 1024 * 1024;
 /// One frame from an engine to its node.
 pub const ENGINE_FRAME_BYTES: usize = 4 * 1024 * 1024;

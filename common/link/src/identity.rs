@@ -18,7 +18,7 @@ pub enum Standing {
 }
 
 impl Standing {
-    /// Its name in a certificate. Stored certificates have it as a DNS name.
+    /// The standing's name in a certificate. Stored certificates have it as a DNS name.
     pub(crate) fn dns_name(self) -> String {
         let label = match self {
             Standing::Authority => "authority".to_owned(),

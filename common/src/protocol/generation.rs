@@ -174,7 +174,7 @@ impl Reuse {
 /// Energy used for one answer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Energy {
-    /// Its share of the machine's energy while it held a slot.
+    /// The request's share of the machine's energy while it held a slot.
     pub joules: f64,
     /// Source of the power reading; `scripted` is no measurement.
     pub source: String,

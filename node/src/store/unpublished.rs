@@ -10,7 +10,7 @@ use pomona_link::{Role, Standing};
 #[derive(Debug, Default)]
 pub(crate) struct Unpublished {
     own: Mutex<BTreeSet<String>>,
-    /// Those that each coordinator knows of. A copy from before the mark has none of its own.
+    /// The marks that each coordinator knows of. A copy from before the mark has none of its own.
     of_coordinators: Mutex<BTreeMap<u64, BTreeSet<String>>>,
 }
 

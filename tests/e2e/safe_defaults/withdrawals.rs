@@ -51,7 +51,7 @@ fn a_restore_keeps_the_security_settings_and_the_withdrawals_that_a_member_knows
     eventually("it leads", SOON, || office.json(&["status"])["raft"]["leads"] == true);
     let mini = admit(Machine::empty(), &office, ("mini", "rack"), "none");
     let mut early = admit(Machine::empty(), &office, ("early", "laptop"), "none");
-    // Its list lacks all keys, and is older than the backup.
+    // This member's list lacks all keys, and is older than the backup.
     early.stop();
     let [leaver, leaked, stayer] = ["leaver", "leaked", "stayer"].map(|name| create(&office, name));
     eventually("the mini knows the keys", SOON, || admits(mini.node, &stayer));

@@ -19,7 +19,7 @@ pub(crate) struct ModelEntry {
     pub(crate) trained_context_window: Option<u32>,
     /// Absent for adopted models.
     pub(crate) task: Option<ModelTask>,
-    /// Whether it takes images.
+    /// Whether the model takes images.
     pub(crate) vision: Option<bool>,
     /// Whether only machines have it whose owners decline this client.
     #[serde(default)]

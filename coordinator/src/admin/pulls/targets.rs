@@ -19,7 +19,7 @@ pub(super) struct Candidate {
     role: MachineRole,
     /// Why it cannot take the model.
     problem: Option<Rejected>,
-    /// Its store's state for the model; `None` if it does not answer.
+    /// The model's state in the node's store; `None` if the node does not answer.
     download: Option<StoreReply>,
     spares_battery: bool,
     disk_free: u64,

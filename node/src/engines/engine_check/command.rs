@@ -137,7 +137,7 @@ impl Form {
 /// Lets the engine compute one product and describe itself.
 ///
 /// # Errors
-/// It gave no result, or is of another protocol than this program.
+/// The engine gave no result, or is of another protocol than this program.
 pub async fn info(program: &Path) -> Result<EngineInfo, EngineFault> {
     let info: EngineInfo = ask(Command::new(program).arg("info"), INFO_TIMEOUT, drop).await?;
     if info.protocol == PROTOCOL { Ok(info) } else { Err(EngineFault::OtherProtocol(info.protocol)) }
