@@ -1,8 +1,8 @@
 //! A key whose ended jobs fill its part of the job storage.
 
 use pomona_common::limits::{JOB_METADATA_PAIRS, JOB_METADATA_VALUE_CHARS};
-use pomona_tests::batches::{CHAT, Client, create_key, has_ended, id_of, input};
-use pomona_tests::greedy;
+use pomona_tests::batches::{CHAT, Client, create_key, id_of, input};
+use pomona_tests::{SOON, eventually, greedy};
 use serde_json::{Map, json};
 
 use super::warning::{STATUS, View, machine, run};
@@ -19,13 +19,17 @@ fn nearly_full_job_storage_is_named_in_every_view_until_a_job_is_deleted() {
     let key = create_key(&office, "night", &[]);
     let client = Client { port: office.coordinator, key: &key };
     client.wait_ready();
+    // A job fails without results if the catalogue lacks its model, and then takes no storage.
+    eventually("it answers", SOON, || client.call("POST", CHAT, &greedy("Hi", 1)).0 == 200);
 
     let pair = |number: usize| (number.to_string(), json!("x".repeat(JOB_METADATA_VALUE_CHARS)));
     let metadata: Map<_, _> = (0..JOB_METADATA_PAIRS).map(pair).collect();
     let run_job = |number: usize| {
         let file = client.upload(input([greedy(&format!("Row {number}"), 1)]).as_bytes());
         let job = json!({ "input_file_id": file, "endpoint": CHAT, "completion_window": "24h", "metadata": metadata });
-        id_of(&client.wait_for(&id_of(&client.ok("POST", "/v1/batches", &job)), has_ended))
+        let id = id_of(&client.ok("POST", "/v1/batches", &job));
+        client.complete_output(&id, 1);
+        id
     };
     let jobs: Vec<_> = (1..JOBS).map(run_job).collect();
     assert!(!office.pomona(&["status"]).1.contains("job storage"));
