@@ -109,18 +109,21 @@ def mlx_lm(product: Product, title: str, mac: Mac, context: int) -> Side:
     return Side(log[start:end], log[end : tokens[SHORT_ANSWER_TOKENS - 1]], log[end : tokens[-1]])
 
 
-def run_peer(product: Product, mac: Mac, script: str, arguments: list[str]) -> tuple[list[int], list[Evaluation]]:
-    """Runs a script of this folder on the device. Returns the positions in the log that it prints, and the log."""
+def peer_variables(product: Product, device: Device) -> dict[str, str]:
+    """The variables that put a Python with MLX on the device."""
     core = importlib.util.find_spec("mlx.core")
     assert core and core.origin, "the comparison needs the packages of xtask/mlx/oracle.txt"
     # Python loads MLX too late for the device's symbols, and keeps them private.
-    preloads = preloading(product.libraries.device, Path(core.origin).parent / "lib/libmlx.so")
+    return device.variables | preloading(product.libraries.device, Path(core.origin).parent / "lib/libmlx.so")
 
+
+def run_peer(product: Product, mac: Mac, script: str, arguments: list[str]) -> tuple[list[int], list[Evaluation]]:
+    """Runs a script of this folder on the device. Returns the positions in the log that it prints, and the log."""
     with tempfile.TemporaryDirectory(prefix="real-size-") as folder:
         device = Device(mac, Path(folder))
         peer = subprocess.run(
             [sys.executable, "-B", Path(__file__).with_name(script), *arguments],
-            env=os.environ | device.variables | preloads,
+            env=os.environ | peer_variables(product, device),
             stdout=subprocess.PIPE,
             timeout=PATIENCE_S,
             check=True,

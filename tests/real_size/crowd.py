@@ -57,6 +57,10 @@ def serving(product: Product, title: str, mac: Mac) -> Iterator[Node]:
         yield node
 
 
+def path_of(body: Json) -> str:
+    return "/v1/chat/completions" if "messages" in body else "/v1/completions"
+
+
 @contextlib.contextmanager
 def opened(node: Node, bodies: list[Json]) -> Iterator[list[http.client.HTTPConnection]]:
     """Sends the requests, and cancels those that have not ended at the exit."""
@@ -67,8 +71,7 @@ def opened(node: Node, bodies: list[Json]) -> Iterator[list[http.client.HTTPConn
             for body in bodies:
                 connection = http.client.HTTPConnection(LOOPBACK, node.port, timeout=PATIENCE_S)
                 connections.append(stack.enter_context(contextlib.closing(connection)))
-                path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
-                connection.request("POST", path, json.dumps(body), {"content-type": "application/json"})
+                connection.request("POST", path_of(body), json.dumps(body), {"content-type": "application/json"})
 
             node.wait_until("all requests are admitted", lambda: node.metric("pomona_requests_total") >= awaited)
             time.sleep(FORWARDING_S)

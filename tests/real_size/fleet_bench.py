@@ -1,4 +1,4 @@
-"""Runs the cases of `cargo xtask bench cluster`, `sharing`, `recovery`, `network` or `laptop`, and prints their figures or errors."""
+"""Runs the cases of `cargo xtask bench cluster`, `sharing`, `recovery`, `network`, `laptop` or `prefills`, and prints their figures or errors."""
 
 import argparse
 import json
@@ -10,11 +10,13 @@ from pathlib import Path
 import illness
 import laptop_idle
 import laptop_load
+import prefills
 import recovery
 import shared_fleet
 import shared_gpu
 import shared_prefill
 import sites
+import slow_hub
 import team_day
 import throughput
 import uplink
@@ -27,7 +29,9 @@ CASES = {
     "recovery": lambda product: recovery.cases(product) | illness.cases(product),
     "network": lambda product: uplink.cases(product) | shared_prefill.cases(product),
     "laptop": lambda product: laptop_idle.cases(product) | laptop_load.cases(product),
+    "prefills": lambda product: prefills.cases(product) | slow_hub.cases(product),
 }
+CLOCKS = {"sharing": "shared_clock", "prefills": "clock"}
 
 
 def main() -> None:
@@ -42,7 +46,7 @@ def main() -> None:
         sites.restart_in_own_network()
 
     build = arguments.build.resolve()
-    clock = "shared_clock" if arguments.benchmark == "sharing" else "paced_clock"
+    clock = CLOCKS.get(arguments.benchmark, "paced_clock")
     product = Product.prepare(arguments.programs.resolve(), Libraries.build(arguments.mlx_headers, build, clock), build)
 
     results = {}

@@ -17,6 +17,7 @@ mod laptop;
 mod machines;
 mod network;
 mod percentiles;
+mod prefills;
 mod prompts;
 mod rack;
 mod results;
@@ -59,6 +60,9 @@ pub(crate) enum Kind {
     /// An idle laptop's wake-ups, programs, memory and traffic beside Ollama's, and its editor beside four agents with and without a
     /// rack. Needs `unshare`, `ip` and micromamba.
     Laptop,
+    /// Waits for common text, for the next question and for 32 answers on a simulated Mac, against mlx-lm on the same device, and a
+    /// pull from a hub that limits each connection.
+    Prefills,
     /// Throughput and TTFT of the engine against mlx_lm.server on the same weights.
     Engine,
     /// Prefix-cache hits and memory over the long conversations of a coding agent, against mlx_lm.server.
@@ -106,6 +110,16 @@ pub(crate) enum Kind {
     Viewer,
 }
 
+impl Kind {
+    /// Whether the engines run on the simulated device, whose times do not depend on the build.
+    fn is_modelled(self) -> bool {
+        matches!(
+            self,
+            Self::Cluster | Self::Sharing | Self::Recovery | Self::Network | Self::Laptop | Self::Prefills
+        )
+    }
+}
+
 /// Threads of OpenBLAS on both sides.
 const THREADS: &str = "2";
 /// Drafts would inflate the rates of repetitive prompts and random weights.
@@ -123,25 +137,12 @@ pub(crate) fn bench(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions
 }
 
 fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyhow::Result<()> {
-    let rounds = match (rounds, kind) {
-        (Some(rounds), _) => rounds.get(),
-        (
-            None,
-            Kind::Gpu
-            | Kind::Agent
-            | Kind::Speculation
-            | Kind::Cache
-            | Kind::KvBits
-            | Kind::Images
-            | Kind::Stages,
-        ) => LONG_ROUNDS,
-        (None, _) => ROUNDS,
-    };
+    let rounds = rounds.map_or_else(|| default_rounds(kind), NonZero::get);
     let programs = match figures::given_programs() {
         Some(folder) => {
             anyhow::ensure!(
-                matches!(kind, Kind::Cluster | Kind::Sharing | Kind::Recovery | Kind::Network | Kind::Laptop),
-                "{} is only for `bench cluster`, `sharing`, `recovery`, `network` and `laptop`",
+                kind.is_modelled(),
+                "{} is only for `bench cluster`, `sharing`, `recovery`, `network`, `laptop` and `prefills`",
                 figures::PROGRAMS_VARIABLE
             );
             mlx::ensure()?;
@@ -162,6 +163,7 @@ fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyh
         Kind::Recovery => ("recovery", cluster::recovery(&programs)),
         Kind::Network => ("network", network::network(&programs)),
         Kind::Laptop => ("laptop", laptop::laptop(&programs)),
+        Kind::Prefills => ("prefills", prefills::prefills(&programs)),
         Kind::Engine => ("engine", engine::engine(&programs, rounds)),
         Kind::Agent => ("agent", agent::agent(rounds)),
         Kind::Families => ("families", families::families(&programs, rounds)),
@@ -186,7 +188,7 @@ fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyh
         (json!({ "whole run": failed.cell() }), Value::Null)
     });
     let notes: &[&str] = match kind {
-        Kind::Cluster | Kind::Sharing | Kind::Recovery | Kind::Network | Kind::Laptop => &cluster::NOTES,
+        _ if kind.is_modelled() => &cluster::NOTES,
         Kind::Agent => &agent::NOTES,
         Kind::Speculation => &speculation::NOTES,
         _ => &[],
@@ -194,6 +196,19 @@ fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyh
     figures::keep(name, notes, &result, &raw)?;
     println!("{}", json!({ "figures": result, "ran": [name], "skipped": [] }));
     figures::verdict(&result)
+}
+
+fn default_rounds(kind: Kind) -> usize {
+    match kind {
+        Kind::Gpu
+        | Kind::Agent
+        | Kind::Speculation
+        | Kind::Cache
+        | Kind::KvBits
+        | Kind::Images
+        | Kind::Stages => LONG_ROUNDS,
+        _ => ROUNDS,
+    }
 }
 
 /// Builds the programs that a benchmark starts.
@@ -204,6 +219,7 @@ fn build_for(kind: Kind) -> anyhow::Result<()> {
         | Kind::Recovery
         | Kind::Network
         | Kind::Laptop
+        | Kind::Prefills
         | Kind::Engine
         | Kind::Agent
         | Kind::Families

@@ -1,7 +1,7 @@
 //! Measures clusters of real processes whose engines run on the simulated Metal device: `tests/real_size/fleet_bench.py`
 //! takes the times, and this module makes ratios of them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, anyhow, ensure};
@@ -88,18 +88,33 @@ pub(super) fn recovery(programs: &Path) -> anyhow::Result<(Value, Value)> {
 }
 
 pub(super) fn run_cases(benchmark: &str, programs: &Path) -> anyhow::Result<Value> {
-    run_cases_with(benchmark, programs, &[])
+    run_cases_in(python::without_packages()?, benchmark, programs)
 }
 
-pub(super) fn run_cases_with(
-    benchmark: &str,
-    programs: &Path,
-    variables: &[(&str, PathBuf)],
-) -> anyhow::Result<Value> {
+pub(super) fn run_cases_in(interpreter: Command, benchmark: &str, programs: &Path) -> anyhow::Result<Value> {
     ensure!(cfg!(target_os = "linux"), "{}", simulated_mac::NEEDS_LINUX);
-    let mut command = simulated_mac::script(python::without_packages()?, "fleet_bench.py", programs);
-    let text = output(benchmark, command.arg(benchmark).envs(variables.iter().cloned()))?;
-    Ok(serde_json::from_str(&text)?)
+    let mut command = simulated_mac::script(interpreter, "fleet_bench.py", programs);
+    Ok(serde_json::from_str(&output(benchmark, command.arg(benchmark))?)?)
+}
+
+/// The medians of cases whose figures are lists of rounds. `limits` has a case, a figure, and the limit of its median.
+pub(super) fn median_results(cases: &Value, limits: &[(&str, &str, f64)]) -> Results {
+    let mut results = Results::default();
+    for (case, rows) in cases.as_object().into_iter().flatten() {
+        let mut group = results.group(case);
+        if let Some(error) = rows["error"].as_str() {
+            group.fail(&anyhow!("{error}"));
+            continue;
+        }
+
+        for (row, rounds) in rows.as_object().into_iter().flatten() {
+            let limit = limits.iter().find(|(of_case, of_row, _)| of_case == case && of_row == row);
+            let rounds =
+                rounds.as_array().into_iter().flatten().map(|round| round.as_f64().context("no number"));
+            group.median(row, rounds.collect(), limit.map(|(.., limit)| Bound::AtMost(*limit)));
+        }
+    }
+    results
 }
 
 /// Each case's own figures, or its failure.
