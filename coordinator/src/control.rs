@@ -28,7 +28,7 @@ use crate::membership::epoch;
 use crate::membership::unknown_node;
 use crate::nodes::connected::{Connected, Hello};
 use crate::nodes::fetch_orders;
-use crate::nodes::rented::{is_rented, private_copies};
+use crate::nodes::rented::private_copies;
 use crate::nodes::sessions::refusal;
 use crate::nodes::unpublished::remember_marks;
 
@@ -103,7 +103,7 @@ pub(crate) async fn serve(
 
 /// Dials the coordinators that a node follows instead of this one. Only their word ends this one's service.
 fn follow_referral(session: &Session, node: NodeId, replica: &Replica, peers: &Peers) {
-    if !is_rented(&replica.known(), node) {
+    if !replica.known().is_rented(node) {
         for (number, address) in referral::named_in(session) {
             peers.hint(number, address);
         }
@@ -127,7 +127,7 @@ async fn exchange_messages(
     let version = env!("CARGO_PKG_VERSION").to_owned();
     send.send(&CoordinatorMessage::Welcome { version }).await?;
     let mut requests = JoinSet::new();
-    if is_rented(&replica.known(), id) {
+    if replica.known().is_rented(id) {
         let key = authority.store_key(id, key)?;
         send.send(&CoordinatorMessage::StoreKey(key)).await?;
         let sessions = backend.sessions.clone();

@@ -20,7 +20,6 @@ use crate::membership::unknown_node::{self, Verdict};
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::{Usage, inventory, signals};
 use crate::nodes::model_updates;
-use crate::nodes::rented::is_rented;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::unpublished;
 
@@ -99,7 +98,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
                 commit(replica, Command::AddModel(record.clone())).await?;
             }
         }
-        let copy_epoch = connected.snapshot().facts.copy_epoch.filter(|_| !is_rented(&replica.known(), *id));
+        let copy_epoch = connected.snapshot().facts.copy_epoch.filter(|_| !replica.known().is_rented(*id));
         if let Some(command) = copy_epoch.and_then(|copy| epoch::outrank_copy(&replica.known(), copy, now_s))
         {
             tracing::warn!(

@@ -167,6 +167,10 @@ pub fn names_node(text: &str, id: NodeId, name: &str) -> bool {
 }
 
 impl ClusterState {
+    pub fn is_rented(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|record| record.role == MachineRole::Rented)
+    }
+
     /// Whether the plan puts a model on a node.
     pub fn is_planned_on(&self, model: &ModelName, node: NodeId) -> bool {
         let target = self.plan.nodes.get(&node);

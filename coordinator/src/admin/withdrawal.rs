@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::AdminCaller;
 use crate::coordinators::raft_link;
-use crate::nodes::rented::{is_of_team, is_rented};
+use crate::nodes::rented::is_of_team;
 use crate::nodes::snapshot::Snapshot;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ pub(super) async fn of_key<T>(admin: &AdminCaller, before: &ClusterState, outcom
 pub(super) async fn of_model(admin: &AdminCaller, before: &ClusterState, model: &ModelName) -> Unconfirmed {
     let began = Instant::now();
     let holders =
-        before.nodes.keys().filter(|id| is_rented(before, **id) && before.is_planned_on(model, **id));
+        before.nodes.keys().filter(|id| before.is_rented(**id) && before.is_planned_on(model, **id));
     let has_reported = |node: &Snapshot| node.age().is_some_and(|age| age < began.elapsed());
     unconfirmed(admin, holders.copied().collect(), has_reported).await
 }

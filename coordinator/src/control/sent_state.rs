@@ -16,7 +16,7 @@ use pomona_decide::{ClusterState, Keep, Lease};
 use crate::coordinators::peers::{Peers, is_removed};
 use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::readiness::is_team_ready;
-use crate::nodes::rented::{is_of_team, is_rented, may_dial, may_know};
+use crate::nodes::rented::{is_of_team, may_dial, may_know};
 use crate::nodes::sessions::Sessions;
 use crate::nodes::unpublished::known_marks;
 use crate::settings::agreed_names;
@@ -160,7 +160,7 @@ impl SentState {
         node: NodeId,
         is_required: bool,
     ) -> Option<CoordinatorMessage> {
-        let is_new = is_rented(state, node) && self.keys_required.replace(is_required) != Some(is_required);
+        let is_new = state.is_rented(node) && self.keys_required.replace(is_required) != Some(is_required);
         is_new.then_some(CoordinatorMessage::KeysRequired(is_required))
     }
 

@@ -8,18 +8,13 @@ use std::collections::BTreeSet;
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Failure, MachineRole, ModelName, NodeId, Pools};
+use pomona_common::{Failure, ModelName, NodeId, Pools};
 use pomona_decide::ClusterState;
 use pomona_keys::Denied;
 
-pub(crate) fn is_rented(state: &ClusterState, node: NodeId) -> bool {
-    let record = state.nodes.get(&node);
-    record.is_some_and(|record| record.role == MachineRole::Rented)
-}
-
 /// A node that is not known here yet could be rented.
 pub(crate) fn is_of_team(state: &ClusterState, node: NodeId) -> bool {
-    state.nodes.contains_key(&node) && !is_rented(state, node)
+    state.nodes.contains_key(&node) && !state.is_rented(node)
 }
 
 /// Whether a node may learn anything of a model, or of its next version.
@@ -37,7 +32,7 @@ pub(crate) fn hidden_models(state: &ClusterState, node: NodeId) -> BTreeSet<Mode
 /// Whether `asker` may connect to `holder` for weights and KV. A node sends any model to a peer that it admits, so
 /// while a model is private, rented nodes get the team's through the relay, which checks each name.
 pub(crate) fn may_dial(state: &ClusterState, asker: NodeId, holder: NodeId) -> bool {
-    state.clouds.private.is_empty() || !is_rented(state, asker) || is_rented(state, holder)
+    state.clouds.private.is_empty() || !state.is_rented(asker) || state.is_rented(holder)
 }
 
 /// Why a node's request is refused, if it is. `needs_keys` says whether this coordinator requires API keys.
@@ -51,7 +46,7 @@ pub(crate) fn refusal(
 ) -> Option<Failure> {
     let (model, names_key) = work_of(request)?;
     if needs_keys || names_key {
-        if is_rented(state, node) {
+        if state.is_rented(node) {
             let denied = Denied::Rented { has_key: names_key };
             return Some(Failure::invalid("", InvalidCode::Unsupported, denied.to_string()));
         }

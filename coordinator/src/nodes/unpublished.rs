@@ -9,7 +9,7 @@ use pomona_decide::{ClusterState, Command};
 
 use crate::nodes::inventory::inventory;
 use crate::nodes::order_book::Requester;
-use crate::nodes::rented::{is_of_team, is_rented};
+use crate::nodes::rented::is_of_team;
 use crate::nodes::sessions::Sessions;
 
 /// Whether a node may not copy a model, because that takes an operator's pull, and none runs here.
@@ -19,7 +19,7 @@ pub(crate) fn awaits_operator(
     node: NodeId,
     model: &ModelName,
 ) -> bool {
-    is_rented(state, node)
+    state.is_rented(node)
         && !sessions.requested_copies(node, Requester::Operator).contains(model)
         && state
             .catalogue
@@ -63,7 +63,7 @@ pub(crate) fn known_marks(state: &ClusterState, sessions: &Sessions, node: NodeI
 
 /// The models that a connected rented node lacks, and does not get for this reason alone.
 pub(crate) fn kept_off_rented(state: &ClusterState, sessions: &Sessions) -> Vec<ModelName> {
-    if !state.nodes.keys().any(|id| is_rented(state, *id)) {
+    if !state.nodes.keys().any(|id| state.is_rented(*id)) {
         return Vec::new();
     }
     let inventory = inventory(sessions);

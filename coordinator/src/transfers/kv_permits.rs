@@ -8,7 +8,7 @@ use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket, KvVerdic
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_decide::{ClusterState, KvRefusal, KvTransfer};
 
-use crate::nodes::rented::{is_rented, may_dial};
+use crate::nodes::rented::may_dial;
 use crate::nodes::sessions::Sessions;
 use crate::random;
 
@@ -52,7 +52,7 @@ async fn grant(
     if let Some(refusal) = refusal(state, sessions, &request, claimant, target) {
         return Err(refusal.to_string());
     }
-    if let Some(scope) = dispatched.filter(|_| is_rented(state, target)) {
+    if let Some(scope) = dispatched.filter(|_| state.is_rented(target)) {
         request.salt = scope.number();
     }
     let ticket =

@@ -75,7 +75,8 @@ fn own_weights_that_replace_a_public_model_neither_reach_a_rented_mac_nor_wait_f
     for entry in std::fs::read_dir(mini.path(&format!("node/models/{MODEL}"))).unwrap().flatten() {
         std::fs::copy(entry.path(), own.path().join(entry.file_name())).unwrap();
     }
-    let mut tuned = weights(&mini);
+    let public = weights(&mini);
+    let mut tuned = public.clone();
     *tuned.last_mut().unwrap() ^= 1;
     std::fs::write(own.path().join("model.safetensors"), &tuned).unwrap();
     office.json(&["operator", "add", "anna", "--node", "mini"]);
@@ -85,7 +86,8 @@ fn own_weights_that_replace_a_public_model_neither_reach_a_rented_mac_nor_wait_f
     eventually("the update is done", SOON, || {
         weights(&mini) == tuned && explanation().contains("not public")
     });
-    assert!(weights(&rented) != tuned);
+    // The file is absent while it moves to the encrypted volume.
+    eventually("the rented Mac has the public weights", SOON, || weights(&rented) == public);
     follow(&office, &explanation(), "not public");
     eventually("the pool sends it", SOON, || weights(&rented) == tuned);
 }

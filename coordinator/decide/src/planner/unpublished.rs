@@ -13,7 +13,7 @@ pub fn is_unpublished(state: &ClusterState, inventory: &Inventory, weights: &Str
     };
     let is_marked = state.unpublished.contains(weights)
         || inventory.values().any(|node| node.unpublished.contains(weights));
-    let mut of_team = inventory.iter().filter(|(id, _)| !is_rented(state, **id));
+    let mut of_team = inventory.iter().filter(|(id, _)| !state.is_rented(**id));
 
     is_marked && !of_team.any(|(_, node)| has_public_copy(node))
 }
@@ -33,9 +33,5 @@ pub(super) fn is_unnamed_rented(state: &ClusterState, node: NodeId, model: &Mode
         let policy = state.placement.policy(&model.name);
         policy.pins.contains(&node) || policy.pools.contains(&MachineRole::Rented)
     };
-    is_rented(state, node) && !is_named()
-}
-
-fn is_rented(state: &ClusterState, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|record| record.role == MachineRole::Rented)
+    state.is_rented(node) && !is_named()
 }
