@@ -6,6 +6,7 @@ mod folders;
 mod mock;
 mod mtp_heads;
 mod ngram_tables;
+mod pieces;
 mod ranges;
 mod towers;
 mod weights;

@@ -1,10 +1,10 @@
 //! The HTTP client of downloads: its routes, redirects, trusted authorities and timeouts.
 
-use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Once;
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pomona_upstream::trusted_roots;
 use ureq::http::{Response, Uri};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -14,6 +14,8 @@ use super::proxies::{NamedProxy, Proxies};
 
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));
 const MAX_REDIRECTS: usize = 10;
+/// Connections of one download. A CDN or a long line limits each to a fraction of a gigabit.
+pub(super) const CONNECTIONS: usize = 4;
 pub(super) const CHECK_NETWORK: &str = "check the network and HF_ENDPOINT or PIP_INDEX_URL";
 /// ureq's words for a proxy that refuses a login. Repeating a wrong password can lock the user's account.
 pub(super) const LOGIN_REFUSED: &str = "proxy server responded 407";
@@ -60,13 +62,13 @@ impl Failure {
 
 pub(super) struct Agent {
     proxies: Proxies,
-    tls: OnceCell<TlsConfig>,
+    tls: OnceLock<TlsConfig>,
     /// Pools of connections by their proxy's variable, if any, and by whether they speak TLS.
-    pools: RefCell<BTreeMap<(Option<&'static str>, bool), ureq::Agent>>,
+    pools: Mutex<BTreeMap<(Option<&'static str>, bool), ureq::Agent>>,
     /// Servers that answered only by their last route, which spares each later request a timeout.
-    detoured: RefCell<BTreeSet<String>>,
+    detoured: Mutex<BTreeSet<String>>,
     /// Proxies that have refused their login, by their variables. They are not asked again.
-    refusals: RefCell<BTreeMap<&'static str, Failure>>,
+    refusals: Mutex<BTreeMap<&'static str, Failure>>,
 }
 
 impl Agent {
@@ -78,10 +80,10 @@ impl Agent {
         }
         Self {
             proxies,
-            tls: OnceCell::new(),
-            pools: RefCell::default(),
-            detoured: RefCell::default(),
-            refusals: RefCell::default(),
+            tls: OnceLock::new(),
+            pools: Mutex::default(),
+            detoured: Mutex::default(),
+            refusals: Mutex::default(),
         }
     }
 
@@ -117,8 +119,7 @@ impl Agent {
         headers: &[(&str, &str)],
     ) -> Result<Response<Body>, Failure> {
         let send = |route: Option<&NamedProxy>| {
-            if let Some(refusal) = route.and_then(|named| self.refusals.borrow().get(named.variable).cloned())
-            {
+            if let Some(refusal) = route.and_then(|named| self.refusals.lock().get(named.variable).cloned()) {
                 return Err(refusal);
             }
 
@@ -136,15 +137,15 @@ impl Agent {
             return send(first);
         };
         let server = uri.authority().map(ToString::to_string).unwrap_or_default();
-        if self.detoured.borrow().contains(&server) {
-            return send(Some(fallback)).inspect_err(|_| _ = self.detoured.borrow_mut().remove(&server));
+        if self.detoured.lock().contains(&server) {
+            return send(Some(fallback)).inspect_err(|_| _ = self.detoured.lock().remove(&server));
         }
         send(first).or_else(|failure| {
             let response = send(Some(fallback)).map_err(|second| Failure {
                 problem: format!("{}; {}", failure.problem, second.problem),
                 ..failure
             })?;
-            self.detoured.borrow_mut().insert(server);
+            self.detoured.lock().insert(server);
             Ok(response)
         })
     }
@@ -152,7 +153,7 @@ impl Agent {
     fn note_failure(&self, error: &ureq::Error, route: Option<&NamedProxy>) -> Failure {
         let failure = Failure::of(error, route);
         if let Some(named) = route.filter(|_| failure.problem.contains(LOGIN_REFUSED)) {
-            self.refusals.borrow_mut().insert(named.variable, failure.clone());
+            self.refusals.lock().insert(named.variable, failure.clone());
         }
         failure
     }
@@ -187,10 +188,11 @@ impl Agent {
                 .timeout_per_read(TIMEOUT)
                 .http_status_as_error(false)
                 .max_redirects(0)
+                .max_idle_connections_per_host(CONNECTIONS)
                 .user_agent(concat!("pomona/", env!("CARGO_PKG_VERSION")));
             config.build().into()
         };
-        let mut pools = self.pools.borrow_mut();
+        let mut pools = self.pools.lock();
         Ok(pools.entry((route.map(|named| named.variable), has_tls)).or_insert_with(build).clone())
     }
 }

@@ -33,9 +33,18 @@ impl Checksum {
 
     /// Reads the whole file.
     pub(super) fn verify(&self, path: &Path) -> Result<(), PullError> {
-        let (kind, found) = match self {
-            Self::Sha256(_) => ("SHA-256", pomona_store::digest::of_file(path)?),
-            Self::GitBlob(_) => ("git object id", git_blob_id(path).map_err(io_error(path))?),
+        let found = match self {
+            Self::Sha256(_) => pomona_store::digest::of_file(path)?,
+            Self::GitBlob(_) => git_blob_id(path).map_err(io_error(path))?,
+        };
+        self.compare(path, &found)
+    }
+
+    /// `found` is the file's digest of this kind.
+    pub(super) fn compare(&self, path: &Path, found: &str) -> Result<(), PullError> {
+        let kind = match self {
+            Self::Sha256(_) => "SHA-256",
+            Self::GitBlob(_) => "git object id",
         };
         if found == self.as_str() {
             return Ok(());

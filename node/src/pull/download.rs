@@ -1,14 +1,17 @@
 //! Downloads over HTTP that outlast outages. Only a file with a digest is resumed, since only a digest shows that its
 //! pieces belong together.
 
-use std::cell::{Cell, RefCell};
+mod local_file;
+mod pieces;
+
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
-use std::io::{Read, Write};
-use std::ops::Range;
+use std::fs;
+use std::io::Read;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use ureq::Body;
 use ureq::http::Response;
@@ -17,10 +20,12 @@ use super::agent::{Agent, CHECK_NETWORK, FailureKind};
 use super::checksum::Checksum;
 use super::crawl::CrawlDetector;
 use super::retry::{Backoff, Retries, requested_delay};
-use super::{Progress, PullError, io_error, without_secrets};
+use super::{Progress, PullError, without_secrets};
+use local_file::{LocalFile, Writer};
 
 /// Time after which a wait between attempts notices a cancellation.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const READ_BYTES: usize = 1 << 18;
 /// Size limit of one downloaded file.
 pub(super) const FILE_BYTES: u64 = 1 << 40;
 /// Size limit of a list of files.
@@ -45,9 +50,11 @@ pub(super) struct Downloads {
     refused: &'static str,
     retries: Retries,
     /// A server that never answered gets few attempts: the machine is probably offline.
-    has_answered: Cell<bool>,
+    has_answered: AtomicBool,
+    /// Cleared for good once the server refuses a request for its load, or a further connection.
+    allows_pieces: AtomicBool,
     /// Shared by all files, since a file's connection may crawl from its first byte.
-    crawl: RefCell<CrawlDetector>,
+    crawl: Mutex<CrawlDetector>,
     pub(super) cancel: CancellationToken,
     pub(super) range_bytes: u64,
 }
@@ -97,8 +104,9 @@ impl Downloads {
             token,
             refused,
             retries,
-            has_answered: Cell::new(false),
-            crawl: RefCell::default(),
+            has_answered: false.into(),
+            allows_pieces: true.into(),
+            crawl: Mutex::default(),
             cancel: CancellationToken::new(),
             range_bytes: RANGE_BYTES,
         }
@@ -195,8 +203,9 @@ impl Downloads {
         let path = folder.join(&file.name);
         let was_begun = length(&path) > 0;
         let mut attempt = || {
-            self.fetch_start(file, folder, u64::MAX, progress)?;
-            let verdict = file.checksum.as_ref().map_or(Ok(()), |checksum| checksum.verify(&path));
+            let mut local = LocalFile::new(path.clone());
+            self.download(file, &mut local, u64::MAX, progress)?;
+            let verdict = file.checksum.as_ref().map_or(Ok(()), |checksum| local.verify(checksum));
             verdict.inspect_err(|_| drop(fs::remove_file(&path)))
         };
         match attempt() {
@@ -214,10 +223,20 @@ impl Downloads {
         bytes: u64,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<(), PullError> {
-        let path = folder.join(&file.name);
+        self.download(file, &mut LocalFile::new(folder.join(&file.name)), bytes, progress)
+    }
+
+    fn download(
+        &self,
+        file: &RemoteFile,
+        local: &mut LocalFile,
+        bytes: u64,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<(), PullError> {
+        let path = local.path.clone();
         let mut longest = length(&path);
         self.with_retries(&file.url, || {
-            let mut result = self.append(file, &path, bytes, progress);
+            let mut result = self.append(file, local, bytes, progress);
             if let Err(AttemptError::Transient { has_advanced, .. }) = &mut result {
                 *has_advanced = length(&path) > longest;
                 longest = longest.max(length(&path));
@@ -244,7 +263,8 @@ impl Downloads {
                     (problem, advice, requested_delay)
                 }
             };
-            let is_offline = !self.has_answered.get() && backoff.failures + 1 >= Retries::BRIEF.attempts;
+            let is_offline =
+                !self.has_answered.load(Ordering::Relaxed) && backoff.failures + 1 >= Retries::BRIEF.attempts;
             match backoff.next(self.retries, requested_delay).filter(|_| !is_offline) {
                 Some(delay) => {
                     if delay >= Duration::from_secs(1) {
@@ -256,7 +276,7 @@ impl Downloads {
                     }
                     self.sleep_unless_cancelled(delay)?;
                 }
-                None if self.has_answered.get() => {
+                None if self.has_answered.load(Ordering::Relaxed) => {
                     return Err(PullError::Interrupted {
                         url: without_secrets(url),
                         problem: format!("{problem}, {} attempts", backoff.failures),
@@ -270,25 +290,41 @@ impl Downloads {
     fn append(
         &self,
         file: &RemoteFile,
-        path: &Path,
+        local: &mut LocalFile,
         bytes: u64,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<(), AttemptError> {
         let limit = file.size.unwrap_or(FILE_BYTES);
-        let have = Some(length(path)).filter(|have| file.checksum.is_some() && *have <= limit);
+        let have = Some(length(&local.path)).filter(|have| file.checksum.is_some() && *have <= limit);
         let mut have = have.unwrap_or(0);
         if have > 0 && have >= bytes.min(limit) {
             return Ok(());
         }
+        local.hash_up_to(have).map_err(AttemptError::Permanent)?;
+
         loop {
-            let end = self.range_end(file, have);
-            let response = self.request_range(file, path, have, end)?;
-            let start = if response.status() == 206 { have } else { 0 };
-            have = self.receive(file, path, response, start..bytes, progress)?;
+            let may_divide =
+                file.checksum.is_some() && bytes >= limit && self.allows_pieces.load(Ordering::Relaxed);
+            let rest = file.size.filter(|_| may_divide).map(|size| have..size);
+            let mut pieces =
+                rest.and_then(|rest| pieces::divide(rest, self.range_bytes)).map(Iterator::peekable);
+            let first_end = pieces.as_mut().and_then(|pieces| Some(pieces.peek()?.end));
+            let end = first_end.or_else(|| self.range_end(file, have));
+
+            let response = self.request_range(file, &local.path, have, end)?;
+            let is_range = response.status() == 206;
+            let out = local.write_from(if is_range { have } else { 0 }).map_err(AttemptError::Permanent)?;
+            let is_divided = is_range && pieces.is_some();
+            match pieces.filter(|_| is_range) {
+                Some(pieces) => self.receive_pieces((file, limit), out, (response, pieces), progress)?,
+                None => self.receive(file, out, response, bytes, progress)?,
+            }
+
+            have = length(&local.path);
             let Some(size) = file.size.filter(|size| have < bytes.min(*size)) else {
                 return Ok(());
             };
-            if end != Some(have) {
+            if !is_divided && end != Some(have) {
                 return Err(transient(format!("the body ended at {have} of {size} bytes")));
             }
         }
@@ -300,30 +336,21 @@ impl Downloads {
         large_size.map(|size| size.min(from.saturating_add(self.range_bytes)))
     }
 
-    /// Writes a body from the start of `wanted`, until that or the body ends. Returns the file's length.
+    /// Appends a body until it ends, or until the file has `wanted` bytes.
     fn receive(
         &self,
         file: &RemoteFile,
-        path: &Path,
+        mut out: Writer<'_>,
         response: Response<Body>,
-        wanted: Range<u64>,
+        wanted: u64,
         progress: &mut dyn FnMut(Progress),
-    ) -> Result<u64, AttemptError> {
-        let limit = file.size.unwrap_or(FILE_BYTES);
-        let is_resumed = wanted.start > 0;
-        let mut done = wanted.start;
-        let disk_error = |error| AttemptError::Permanent(io_error(path)(error));
-        let mut out = OpenOptions::new()
-            .create(true)
-            .write(true)
-            .append(is_resumed)
-            .truncate(!is_resumed)
-            .open(path)
-            .map_err(disk_error)?;
+    ) -> Result<(), AttemptError> {
+        let (limit, start) = (file.size.unwrap_or(FILE_BYTES), out.len());
+        let mut done = start;
         let total = file.size.or_else(|| response.body().content_length()?.checked_add(done));
         let mut body = response.into_body().into_reader();
-        let mut buffer = vec![0; 1 << 18];
-        while done < wanted.end {
+        let mut buffer = vec![0; READ_BYTES];
+        while done < wanted {
             self.check_cancelled().map_err(AttemptError::Permanent)?;
             let began = Instant::now();
             let n = body.read(&mut buffer).map_err(transient)?;
@@ -333,19 +360,19 @@ impl Downloads {
             }
             done += n as u64;
             if done > limit {
-                let _ = fs::remove_file(path);
+                out.remove();
                 let problem = "the file is larger than its announced size";
                 return Err(AttemptError::Permanent(PullError::at(&file.url, problem)));
             }
-            out.write_all(&buffer[..n]).map_err(disk_error)?;
+            out.append(&buffer[..n]).map_err(AttemptError::Permanent)?;
             progress(Progress { file: file.name.clone(), done, total: total.unwrap_or(0) });
 
-            let crawls = self.crawl.borrow_mut().note_read(n as u64, waited);
-            if crawls && let Some(rest) = self.reconnect(file, done, self.range_end(file, wanted.start)) {
+            let crawls = self.crawl.lock().note_read(n as u64, waited);
+            if crawls && let Some(rest) = self.reconnect(file, done, self.range_end(file, start)) {
                 body = rest.into_body().into_reader();
             }
         }
-        Ok(done)
+        Ok(())
     }
 
     /// Requests the rest of a response on a new connection. `None` if the file cannot be resumed or the server does not
@@ -391,17 +418,21 @@ impl Downloads {
     fn request(&self, url: &str, headers: &[(&str, &str)]) -> Result<Response<Body>, AttemptError> {
         let response = self.agent.get(url, self.token.as_deref(), headers);
         let response = response.map_err(|failure| {
-            let is_offline = failure.kind == FailureKind::Timeout && !self.has_answered.get();
+            let is_offline =
+                failure.kind == FailureKind::Timeout && !self.has_answered.load(Ordering::Relaxed);
             if is_offline || failure.kind == FailureKind::Lasting {
                 AttemptError::Permanent(unreachable(url, failure.problem, failure.advice))
             } else {
                 transient_with(failure.problem, failure.advice)
             }
         })?;
-        self.has_answered.set(true);
+        self.has_answered.store(true, Ordering::Relaxed);
         let status = response.status().as_u16();
         if !matches!(status, 408 | 429 | 500..=599) {
             return Ok(response);
+        }
+        if matches!(status, 429 | 503) {
+            self.allows_pieces.store(false, Ordering::Relaxed);
         }
         // The hub sends `RateLimit` with every answer.
         let rate_limit = header(&response, "ratelimit").filter(|_| status == 429);

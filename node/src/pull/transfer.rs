@@ -224,7 +224,7 @@ impl Transfer<'_> {
             checksum.verify(&self.place.join(mtp::FILE)).ok()?;
         }
         let mut progress = super::checking(folder.disk_bytes(), self.progress);
-        let found = folder.record(name.clone(), 0, &mut progress).ok()?;
+        let found = folder.record(name.clone(), 0, &mut |_, bytes| progress(bytes.len() as u64)).ok()?;
         if kept != stamp(origin, &found) || self.puller.served.replaced_by(&found).is_some() {
             return None;
         }

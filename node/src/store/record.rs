@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use pomona_common::model_versions::ModelVersion;
 use pomona_common::protocol::weights::{Manifest, is_file_name};
 use pomona_common::{ModelDigests, ModelName, ModelRecord, durable};
-use pomona_store::manifest::manifest_of;
+use pomona_store::manifest::ManifestBuilder;
 use pomona_store::{ModelFolder, StoreError, digest};
 use serde::{Deserialize, Serialize};
 
@@ -118,8 +118,15 @@ impl Hashed {
     ) -> Result<Self, StoreError> {
         // Taken first, so that a change during the hashing is noticed.
         let stamps = stamps(folder)?;
-        let record = ModelFolder::open(folder)?.record(name, pomona_clocks::wall_s(), progress)?;
-        let manifest = manifest.cloned().map_or_else(|| manifest_of(folder), Ok)?;
+        let mut builder = ManifestBuilder::default();
+        let record =
+            ModelFolder::open(folder)?.record(name, pomona_clocks::wall_s(), &mut |path, bytes| {
+                if manifest.is_none() {
+                    builder.update(path, bytes);
+                }
+                progress(bytes.len() as u64);
+            })?;
+        let manifest = manifest.cloned().map_or_else(|| builder.finish(folder), Ok)?;
         let file = RecordFile {
             record,
             files: digest::of_bytes(&encode_manifest(folder, &manifest)?),

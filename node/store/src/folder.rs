@@ -164,7 +164,7 @@ impl ModelFolder {
         &self,
         name: ModelName,
         created_s: u64,
-        progress: &mut dyn FnMut(u64),
+        observe: digest::Observer<'_>,
     ) -> Result<ModelRecord, StoreError> {
         let hashes = self.ngram_tables.iter().try_for_each(NgramTable::check_hash);
         hashes.map_err(|problem| StoreError::invalid(&self.path, problem))?;
@@ -173,7 +173,7 @@ impl ModelFolder {
         let mut paths = vec![config_path.as_path()];
         paths.extend(self.files.iter().map(|file| file.path.as_path()));
         let bundle = self.text()?;
-        let digest = digest::of_files(&paths, progress)?;
+        let digest = digest::of_files(&paths, observe)?;
         let weights = match &self.encoder {
             Some(encoder) if encoder.spec.asks_yes_no => ModelDigests::of_yes_no_weights(&digest),
             // Also without a table, since the mark keeps the model from nodes that cannot run it.

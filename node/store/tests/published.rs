@@ -179,7 +179,7 @@ fn an_import_without_sampling_values_gets_its_familys_and_keeps_its_digests() {
     let folder = imported(&gguf("qwen3", &[], &[])).unwrap();
     let digests = || {
         let model = ModelFolder::open(folder.path()).unwrap();
-        model.record("model".parse().unwrap(), 0, &mut |_| {}).unwrap().digests
+        model.record("model".parse().unwrap(), 0, &mut |_, _| {}).unwrap().digests
     };
     let top_k = || sampling_defaults(folder.path()).unwrap().get("top_k");
     let before = digests();

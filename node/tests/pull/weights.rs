@@ -7,9 +7,13 @@ pub(crate) const LARGE_BYTES: usize = 4 << 20;
 
 /// A safetensors file with one large tensor.
 pub(crate) fn shard(tensor: &str) -> Vec<u8> {
+    shard_of(tensor, vec![0; LARGE_BYTES])
+}
+
+pub(crate) fn shard_of(tensor: &str, data: Vec<u8>) -> Vec<u8> {
     let header =
-        json!({ tensor: { "dtype": "F32", "shape": [LARGE_BYTES / 4], "data_offsets": [0, LARGE_BYTES] } });
-    [text(&header.to_string()), vec![0; LARGE_BYTES]].concat()
+        json!({ tensor: { "dtype": "F32", "shape": [data.len() / 4], "data_offsets": [0, data.len()] } });
+    [text(&header.to_string()), data].concat()
 }
 
 /// A GGUF file of one layer in Llama's form, whose header is longer by `padding` bytes.

@@ -1,6 +1,6 @@
 //! A download whose first connection crawls, against servers that answer the second one in different ways.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
 
@@ -35,7 +35,7 @@ fn a_crawling_connection_is_replaced_or_else_kept() {
         };
         let downloads = Downloads {
             agent: Agent::new(&|_| None),
-            crawl: RefCell::new(CrawlDetector::new(5 * BYTE_INTERVAL)),
+            crawl: Mutex::new(CrawlDetector::new(5 * BYTE_INTERVAL)),
             ..Downloads::new(None, "", Retries { attempts: 1, ..Retries::BRIEF })
         };
 
