@@ -75,8 +75,12 @@ pub const STOP_STRINGS: usize = 32;
 pub const STOP_STRING_BYTES: usize = 256;
 /// Answers of one request: its prompts times `n`.
 pub const CHOICES: u32 = 128;
-/// Answers of one request that run at once, so that it leaves slots to others.
-pub const CHOICES_IN_FLIGHT: usize = 4;
+/// Answers of one request that run at once: one tile of Metal's quantised products.
+pub const CHOICES_IN_FLIGHT: usize = 32;
+/// Those of them that count as ordinary requests. The others get only what no other request needs.
+pub const GUARANTEED_CHOICES: usize = 4;
+/// Prompts that wait for their [prewarming](crate::Task::Prewarm) in one engine, and that a process prepares at once.
+pub const PREWARMS: usize = 8;
 /// Alternatives reported per token (`top_logprobs`).
 pub const TOP_LOGPROBS: u32 = 20;
 pub const LOGIT_BIAS_ENTRIES: usize = 1024;

@@ -112,6 +112,9 @@ pub enum Task {
         /// Token limit of the answer, which has to fit the target's context.
         max_tokens: u32,
     },
+    /// Prefills the start of a conversation's next prompt while the engine is idle, in the KV of the request with the same
+    /// id. Its stream ends at once, and it is not counted.
+    Prewarm,
     /// Checks that a node's own engine computes. It is not counted, and leaves nothing in the cache.
     Canary,
     /// Copies the prompt's KV from another node to the disk cache. It computes nothing.
@@ -144,6 +147,9 @@ pub struct Hints {
     /// Whether the prompt is a chat without an earlier answer. Most such chats are never continued.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_first_turn: bool,
+    /// Whether the prompt ends with a long message of the user, such as a document with a question.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_long_question: bool,
     /// A node that probably has KV of `prompt` and `resume`.
     pub kv_source: Option<NodeId>,
     /// Whether to end the answer when it repeats itself.
@@ -297,7 +303,12 @@ impl Request {
     pub fn queue_claim(&self) -> QueueClaim {
         let is_internal = matches!(self.task, Task::Canary | Task::Copy { .. } | Task::Stage(_));
         let is_rest = self.hints.is_job_line || self.hints.is_later_answer || !self.resume.is_empty();
-        QueueClaim { caller: self.caller(), is_accepted: is_internal || is_rest }
+        QueueClaim {
+            caller: self.caller(),
+            is_accepted: is_internal || is_rest,
+            request: Some(self.id),
+            is_later_answer: self.hints.is_later_answer && self.task.encoding().is_none(),
+        }
     }
 
     /// Tokens of the prompt and of the answer so far.
@@ -377,7 +388,7 @@ impl Task {
     /// encoding depends on where its inputs begin.
     pub fn reads_cache(&self) -> bool {
         match self {
-            Task::Generate | Task::WarmUp { .. } | Task::Canary => true,
+            Task::Generate | Task::WarmUp { .. } | Task::Prewarm | Task::Canary => true,
             Task::Score | Task::Encode(_) | Task::Forward(_) | Task::Copy { .. } | Task::Stage(_) => false,
         }
     }
@@ -390,6 +401,7 @@ impl Task {
             Task::Encode(_) => "encode",
             Task::Forward(_) => "forward",
             Task::WarmUp { .. } => "warm_up",
+            Task::Prewarm => "prewarm",
             Task::Canary => "canary",
             Task::Copy { .. } => "copy",
             Task::Stage(_) => "stage",

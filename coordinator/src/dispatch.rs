@@ -124,6 +124,10 @@ impl Dispatcher {
         if let Task::Copy { source } = request.task {
             return self.accept_copy(request, source);
         }
+        if request.task == Task::Prewarm {
+            let node = request.seek.node().ok_or(Failure::NodeLost)?;
+            return self.prewarm(request, node).await.map(|()| pomona_dispatch::taken_over(node));
+        }
         let request = self.with_editors_pools(request);
         let stream = pomona_dispatch::generate(self, &request).await?;
         // A node hands over an answer that began at its own endpoint.
@@ -134,6 +138,13 @@ impl Dispatcher {
             self.moved(&request, from, to);
         }
         Ok(stream)
+    }
+
+    /// Passes a prewarming to its node, without a plan, a count or a failover.
+    pub(crate) async fn prewarm(&self, request: Request, node: NodeId) -> Result<(), Failure> {
+        let is_allowed = self.replica.known().reaches(&request.model, &request.pools, node);
+        let connected = self.sessions.get(node).filter(|_| is_allowed).ok_or(Failure::NodeLost)?;
+        pomona_dispatch::request_prewarm(&connected.session, node, request).await
     }
 
     fn with_editors_pools(&self, mut request: Request) -> Request {

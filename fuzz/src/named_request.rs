@@ -42,6 +42,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Task::Canary,
         Task::Copy { source: NodeId::from_bits(3) },
         Task::Stage(Stage { first_layer: 8, end_layer: 16, upstream: Some(NodeId::from_bits(3)) }),
+        Task::Prewarm,
     ];
     tasks.into_iter().map(seed).collect()
 }

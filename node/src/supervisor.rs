@@ -15,6 +15,7 @@
 //! | `status` | the engine's latest report and capacity |
 //! | `models` | the target, turns, loads, versions and their names in the engine |
 //! | `sequences` | parked and running sequences, their KV sockets, the speed of answers |
+//! | `prewarms` | the next prompts that the engine prefills while it is idle |
 //! | `settings` | knobs, service levels, pace, features, the permission to tune |
 
 mod actor;
@@ -29,6 +30,7 @@ mod last_run;
 mod limit_probe;
 mod machine_now;
 mod models;
+mod prewarms;
 mod process;
 mod prompts;
 mod self_test;
@@ -112,6 +114,10 @@ enum Message {
         request: Box<Request>,
         events: mpsc::Sender<GenerationEvent>,
         stop_signal: StopSignal,
+    },
+    Prewarm {
+        request: Box<Request>,
+        verdict: oneshot::Sender<Result<(), &'static str>>,
     },
     Target {
         generation: u64,
@@ -211,6 +217,14 @@ impl Supervisor {
             Some(GenerationEvent::Failed(failure)) => Err(failure),
             Some(_) | None => Err(Failure::NodeLost),
         }
+    }
+
+    /// Has the start of a next prompt prefilled once the engine is idle, or says why not.
+    pub(crate) async fn prewarm(&self, request: Request) -> Result<(), Failure> {
+        let (model, (verdict, received)) = (request.model.clone(), oneshot::channel());
+        let _ = self.messages.try_send(Message::Prewarm { request: Box::new(request), verdict });
+        let verdict = received.await.unwrap_or(Err("this node is busy or stopping"));
+        verdict.map_err(|why| Failure::not_loaded(&model, why))
     }
 
     /// Sets what should be loaded.

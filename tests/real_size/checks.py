@@ -14,6 +14,7 @@ import loads
 import manual
 import pipeline
 import qwen4
+import rereads
 import work
 from node import Product
 from simulator import Mac
@@ -99,6 +100,10 @@ class Plan:
             case("batches: one row's draw", batches.one_row_leaves_the_others_draws_on_the_device),
             case("batches: states of waiting rows", batches.no_step_copies_the_states_of_waiting_rows),
             case("batches: an editor's steps", batches.ten_batch_rows_join_few_of_an_editors_steps),
+            case("rereads: common text", rereads.common_text_is_prefilled_once),
+            case("rereads: 32 plain requests", rereads.plain_requests_run_as_fast_as_batch_ones),
+            case("rereads: the next question", rereads.the_next_question_is_prewarmed_and_not_billed),
+            case("rereads: a laptop", rereads.a_laptop_prewarms_only_on_mains_and_cool),
             case("Qwen 4: 80,000 tokens on 32 GB", qwen4.serves_a_long_prompt_without_holding_its_table),
             case("Qwen 4: a step's reads", qwen4.decoding_reads_only_selected_keys_and_the_index),
             case("weights counted once on 24 GB", cases.weights_are_counted_once, 24, 35_000),

@@ -276,7 +276,7 @@ def written_bytes(process: int) -> int:
 
 
 def ended_sub_agents(product: Product) -> Figures:
-    """The cost of warm-ups that no question follows, with the disk cache."""
+    """The cost of prewarmings that no question follows, with the disk cache."""
     figures: Figures = {}
     for name, headers in [("marked", SUB_AGENT), ("unmarked", {})] * ROUNDS:
         with pomona(product, MINI, thinker(), POMONA_DISK_CACHE_MIB="8192") as server:

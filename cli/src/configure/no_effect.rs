@@ -198,9 +198,9 @@ mod tests {
         }
         let unagreed = MachineFacts::default();
         assert!(
-            said("engine.batch.max_slots = 64", "engine.batch.max_slots", &unagreed).contains("48 slots")
+            said("engine.batch.max_slots = 80", "engine.batch.max_slots", &unagreed).contains("64 slots")
         );
-        assert_eq!(said("engine.batch.max_slots = 48", "engine.batch.max_slots", &unagreed), "");
+        assert_eq!(said("engine.batch.max_slots = 64", "engine.batch.max_slots", &unagreed), "");
         assert!(said("engine.kind = 'none'", "engine.tune", &rack).contains("`none`"));
         assert!(said("engine.speculation = false", "models.a.draft_model", &rack).contains("speculation"));
     }

@@ -160,7 +160,7 @@ mod tests {
 
         assert!(notes(&[window], Some(200)).contains("the cluster's value of 200 replaces it"));
         assert!(notes(&[window, ("BATCH_WINDOW_MS", "9")], None).starts_with("BATCH_WINDOW_MS does not"));
-        assert!(notes(&[("MLX_BATCH_MAX_BATCH_SIZE", "64")], None).contains("48 slots"));
+        assert!(notes(&[("MLX_BATCH_MAX_BATCH_SIZE", "80")], None).contains("64 slots"));
         assert_eq!([None, Some(80)].map(|agreed_ms| notes(&[window], agreed_ms)), ["", ""]);
     }
 }

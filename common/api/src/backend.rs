@@ -165,6 +165,9 @@ pub trait Backend: Send + Sync + 'static {
         self.generate(request, Err("the request only fills the cache"))
     }
 
+    /// Sends a [prewarming](pomona_common::Task::Prewarm) to `node`, which then owns it.
+    fn prewarm(&self, request: Request, node: NodeId) -> impl Future<Output = Result<(), Failure>> + Send;
+
     /// Has a model unloaded from this machine once its answers have ended. The error says why it stays, and the remedy.
     fn unload(&self, _model: &ModelName) -> impl Future<Output = Result<(), String>> + Send {
         std::future::ready(Ok(()))

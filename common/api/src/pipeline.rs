@@ -6,6 +6,7 @@
 //! 4. `start` reserves its tokens, and hands the backend one [`Request`](pomona_common::Request) for each answer.
 //!    `as_text` writes the same for other servers. From here on it is `running`.
 //! 5. `answers` turns the backend's events into deltas, which `respond` sends in the protocol's format.
+//! 6. After a tool loop, `prewarm` sends the start of the next prompt to the node that has answered.
 
 pub(crate) mod admission;
 mod answer_plan;
@@ -18,6 +19,7 @@ mod model_defaults;
 pub(crate) mod model_task;
 mod next_turn;
 pub(crate) mod posted;
+mod prewarm;
 mod prompt_size;
 pub(crate) mod random;
 mod reasoning;

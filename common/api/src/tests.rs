@@ -19,6 +19,7 @@ mod obeyed_fields;
 mod ollama;
 mod origins;
 mod outcomes;
+mod prewarming;
 mod protocols;
 mod reasoning;
 mod reciter;

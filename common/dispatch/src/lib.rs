@@ -17,6 +17,7 @@ mod granted_stream;
 mod hold;
 mod lasting_tasks;
 mod migration;
+mod prewarm;
 mod retry;
 mod serve;
 mod spill;
@@ -32,6 +33,7 @@ pub use granted_stream::{
 };
 pub use hold::{Waiting, soonest_retry};
 pub use lasting_tasks::end_process_on_panic;
+pub use prewarm::{request_prewarm, taken_over};
 pub use retry::fails_everywhere;
 pub use serve::{read_request, send_last, serve};
 pub use spill::{SPILL_TIMEOUT, request_from_cloud};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
+use crate::id::{NodeId, RequestId};
 
 /// Time after a refusal for which the busiest caller is reported.
 pub const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
@@ -41,6 +41,10 @@ pub struct QueueClaim {
     pub caller: CallerId,
     /// The request is the rest of accepted work, so no other one takes its place in a queue.
     pub is_accepted: bool,
+    /// The client's request, which all its answers share.
+    pub request: Option<RequestId>,
+    /// See [`Hints::is_later_answer`](crate::Hints::is_later_answer). False for the parts of a list to embed.
+    pub is_later_answer: bool,
 }
 
 pub fn count_by_caller(callers: impl IntoIterator<Item = CallerId>) -> BTreeMap<CallerId, u32> {
@@ -125,7 +129,7 @@ mod tests {
     /// A letter for each caller; a capital stands for accepted work.
     fn claim(letter: char) -> QueueClaim {
         let caller = CallerId::Key(letter.to_ascii_lowercase().into());
-        QueueClaim { caller, is_accepted: letter.is_uppercase() }
+        QueueClaim { caller, is_accepted: letter.is_uppercase(), ..QueueClaim::default() }
     }
 
     #[test]

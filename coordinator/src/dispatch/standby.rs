@@ -6,14 +6,12 @@ use std::time::Instant;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use pomona_api::{GenerationStream, stop_pair};
+use pomona_api::GenerationStream;
 use pomona_common::failure::InvalidCode;
-use pomona_common::{
-    Accounting, AnswerSource, Failure, FinishReason, GenerationEvent, MachineRole, NodeId, Request, Task,
-};
+use pomona_common::{Failure, FinishReason, MachineRole, NodeId, Request, Task};
 use pomona_routing::PrefixHashes;
 use pomona_routing::standby::{CopyOutcome, CopyQueue, DueCopy, NoCopy, Turn, refuses_copy};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
 use super::Dispatcher;
 
@@ -44,13 +42,7 @@ impl Dispatcher {
             ingress: self.ingress,
             is_asked: true,
         });
-        let (sender, events) = mpsc::channel(1);
-        // The channel is new, and has room.
-        let _ = sender.try_send(GenerationEvent::Finished {
-            reason: FinishReason::Stop,
-            accounting: Accounting::default(),
-        });
-        Ok(GenerationStream { source: AnswerSource::Node(source), events, stop_handle: stop_pair().0 })
+        Ok(pomona_dispatch::taken_over(source))
     }
 
     /// Runs the queued copies. Dropping it cancels them.

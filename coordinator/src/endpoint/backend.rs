@@ -324,6 +324,10 @@ impl Backend for CoordinatorBackend {
         self.dispatcher.generate_held(request, text).await
     }
 
+    async fn prewarm(&self, request: Request, node: NodeId) -> Result<(), Failure> {
+        self.dispatcher.prewarm(request, node).await
+    }
+
     async fn unload(&self, model: &ModelName) -> Result<(), String> {
         self.dispatcher.unload(model).await
     }

@@ -48,17 +48,25 @@ pub struct TuningConditions {
 }
 
 impl TuningConditions {
-    fn are_calm(&self) -> bool {
-        let (power, warmth) = (self.power, self.power.warmth);
-        // An unknown reading counts against a machine with a battery only.
-        let trusts_unknown = !self.is_laptop && !power.has_charge;
-        let is_on_mains = power.supply.map_or(trusts_unknown, |supply| supply == Supply::Mains);
-        let is_within =
-            |budget: Watts| warmth.watts.map_or(trusts_unknown, |watts| watts.get() <= budget.get());
-        let is_within_budget = warmth.is_alone || self.budget.is_none_or(is_within);
+    /// Whether work may run that no client has asked for, if a pace keeps it within the power budget.
+    pub fn allow_optional_work(&self) -> bool {
+        let power = self.power;
+        let is_on_mains = power.supply.map_or(self.trust_unknown(), |supply| supply == Supply::Mains);
         let is_hindered =
-            power.is_low_power || warmth.is_delicate || self.is_short_of_memory || self.is_draining;
-        is_on_mains && is_within_budget && !is_hindered
+            power.is_low_power || power.warmth.is_delicate || self.is_short_of_memory || self.is_draining;
+        is_on_mains && !is_hindered
+    }
+
+    fn are_calm(&self) -> bool {
+        let warmth = self.power.warmth;
+        let is_within =
+            |budget: Watts| warmth.watts.map_or(self.trust_unknown(), |watts| watts.get() <= budget.get());
+        self.allow_optional_work() && (warmth.is_alone || self.budget.is_none_or(is_within))
+    }
+
+    /// An unknown reading counts against a machine with a battery only.
+    fn trust_unknown(&self) -> bool {
+        !self.is_laptop && !self.power.has_charge
     }
 }
 

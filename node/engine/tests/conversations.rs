@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use mlx_rs::Dtype;
 use pomona_common::protocol::engine::EngineEvent;
-use pomona_common::{EngineKnobs, Hints, Request, Sampling};
+use pomona_common::{EngineKnobs, Hints, Request, Sampling, Task};
 use pomona_engine::kv::KvSlabs;
 use pomona_sched::BLOCK_TOKENS;
 use pomona_store::ModelFolder;
@@ -139,6 +139,62 @@ fn with_recurrent_states() {
 fn with_sliding_windows() {
     cached_answers_equal_uncached_ones("gemma3", 2565, 5);
     cached_answers_equal_uncached_ones("gemma4_small", 1100, 6);
+}
+
+fn assert_equals_uncached(tiny: &str, dtype: Dtype, request: &Request, answer: &Answer) {
+    let expected = Engine::start(tiny, EngineKnobs::default(), dtype).run(0, request);
+    let precision = Precision::of(tiny, dtype);
+    let same = precision.assert_same_answer(request, &answer.tokens, &expected.tokens);
+    let mut logprobs = answer.logprobs.iter().zip(&expected.logprobs).take(same);
+    assert!(logprobs.all(|(a, b)| (a - b).abs() < precision.tolerance), "{precision}");
+}
+
+/// Runs a check for attention, recurrent states and sliding windows.
+fn for_each_kind(check: impl Fn(&str, Dtype, &mut Engine)) {
+    for tiny in ["plain", "qwen3_5", "gemma3"] {
+        for dtype in dtypes() {
+            check(tiny, dtype, &mut Engine::start_on(tiny, EngineKnobs::default(), dtype, true));
+        }
+    }
+}
+
+fn scored(seed: u64) -> Sampling {
+    Sampling { seed, top_logprobs: Some(0), ..Sampling::default() }
+}
+
+#[test]
+fn followers_answer_as_if_alone() {
+    for_each_kind(|tiny, dtype, engine| {
+        let mut random = Random(8);
+        let system = random.tokens(1500);
+        let request =
+            |seed| turn(&[system.clone(), random.tokens(60)].concat(), vec![1500, 1560], scored(seed));
+        let requests: Vec<_> = (0..3).map(request).collect();
+
+        for (request, answer) in requests.iter().zip(run(engine, 0, &requests, None)).skip(1) {
+            assert!(answer.cached >= 1500, "{tiny}: {}", answer.cached);
+            assert_equals_uncached(tiny, dtype, request, &answer);
+        }
+    });
+}
+
+#[test]
+fn a_prewarmed_question_gets_the_uncached_answer() {
+    for_each_kind(|tiny, dtype, engine| {
+        let mut random = Random(9);
+        let question = random.tokens(600);
+        let [looping, next] = [(); 2].map(|()| [question.clone(), random.tokens(1100)].concat());
+        engine.run(0, &turn(&looping, vec![600, 1700], scored(0)));
+
+        let prewarm = turn(&next, vec![600, 1650], Sampling::greedy());
+        let prewarmed = engine.run(1, &Request { task: Task::Prewarm, max_tokens: 1, ..prewarm });
+        assert!(prewarmed.cached >= 600, "{tiny}: {}", prewarmed.cached);
+
+        let request = turn(&[next, random.tokens(20)].concat(), vec![1720], scored(1));
+        let answer = engine.run(2, &request);
+        assert!(answer.cached >= 1650, "{tiny}: {}", answer.cached);
+        assert_equals_uncached(tiny, dtype, &request, &answer);
+    });
 }
 
 /// Runs requests in a new engine on a cache folder that the salts 1 and 2 may use.

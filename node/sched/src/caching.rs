@@ -15,6 +15,8 @@ pub struct Caching {
     pub boundaries: Vec<u32>,
     /// See [`pomona_common::Hints::is_first_turn`].
     pub is_first_turn: bool,
+    /// See [`pomona_common::Hints::has_long_question`].
+    pub has_long_question: bool,
     /// The images of the prompt, in order.
     pub images: Vec<ImageSpan>,
     /// Whether every position of the prompt is computed, even if it is cached.
@@ -33,6 +35,8 @@ pub enum FollowUp {
     Possible,
     /// The sequence is a warm-up request, which runs only to put its KV in the prefix cache.
     Certain,
+    /// The sequence is the start of a prompt that may come, and runs only while the engine is idle.
+    Expected,
     /// The sequence is not part of a conversation, so its KV is dropped.
     Never,
 }
@@ -43,6 +47,7 @@ impl Caching {
         let follow_up = match request.task {
             Task::Generate | Task::Score => FollowUp::Possible,
             Task::WarmUp { .. } => FollowUp::Certain,
+            Task::Prewarm => FollowUp::Expected,
             // An embedding request packs several inputs into one prompt, so no other prompt can reuse its KV.
             Task::Encode(_) | Task::Forward(_) | Task::Canary | Task::Copy { .. } | Task::Stage(_) => {
                 FollowUp::Never
@@ -53,6 +58,7 @@ impl Caching {
             scope: request.cache_scope(),
             boundaries: request.hints.boundaries.clone(),
             is_first_turn: request.hints.is_first_turn,
+            has_long_question: request.hints.has_long_question,
             images: request.images.iter().map(span).collect(),
             computes_whole_prompt: !request.task.reads_cache(),
             follow_up,
@@ -64,12 +70,17 @@ impl Caching {
         self.follow_up == FollowUp::Never
     }
 
+    pub(crate) fn is_prewarm(&self) -> bool {
+        self.follow_up == FollowUp::Expected
+    }
+
     pub(crate) fn prompt<'a>(&'a self, model: &'a ModelName, tokens: &'a [u32]) -> Prompt<'a> {
         Prompt {
             model,
             scope: self.scope,
             tokens,
             boundaries: &self.boundaries,
+            has_long_question: self.has_long_question,
             images: &self.images,
             reads_cache: !self.computes_whole_prompt,
         }
@@ -92,6 +103,7 @@ mod tests {
             (Task::Score, true, FollowUp::Possible),
             (Task::Encode(encoding), true, FollowUp::Never),
             (Task::WarmUp { max_tokens: 100 }, false, FollowUp::Certain),
+            (Task::Prewarm, false, FollowUp::Expected),
             (Task::Canary, false, FollowUp::Never),
         ] {
             let request = Request { task, ..Request::new("m".parse().unwrap()) };

@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use crate::draft_cost::{DraftCost, MAX_DEPTH};
 
-/// Maximum number of running sequences at which an MTP head or draft model is still used, since either drafts for only
-/// one sequence at a time.
-pub const MAX_DRAFTER_SEQUENCES: usize = 2;
+/// Maximum number of running sequences for speculative decoding. Larger batches already use the device well.
+pub const MAX_DRAFTING_SEQUENCES: usize = 4;
 /// Share of the decode time that one draft source may waste in the long run.
 const LOSS_SHARE: f64 = 0.01;
 /// Maximum amount by which a draft source's credit can go negative, in decode steps. The limit keeps a single stall of
@@ -177,7 +176,8 @@ struct Credit {
 #[derive(Debug, Clone)]
 pub(crate) struct DepthChooser {
     pub(crate) depth: DraftDepth,
-    pub(crate) has_drafter: bool,
+    /// Number of running sequences up to which the model's MTP head or draft model drafts; 0 without one.
+    pub(crate) drafter_sequences: usize,
     /// The source that is expected to draft in the next step. Expecting drafts keeps the engine from queuing that step
     /// ahead, so the step's time is charged to this source's credit even if it drafts nothing.
     pub(crate) expected: Option<Source>,
@@ -194,7 +194,7 @@ impl DepthChooser {
         let credit = |source: Source| Credit { steps: source.rules().base_credit, is_exhausted: false };
         Self {
             depth,
-            has_drafter: false,
+            drafter_sequences: 0,
             expected: None,
             steps: 0,
             times: BTreeMap::new(),

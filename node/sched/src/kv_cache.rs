@@ -21,6 +21,7 @@ mod disk;
 mod eviction;
 mod groups;
 mod placement;
+mod prewarm;
 mod row;
 mod sparing;
 
@@ -37,7 +38,7 @@ pub use disk::{BLOCK_TOKENS, KvSource, SavePlan, restore_target};
 use eviction::Reclaim;
 pub(crate) use placement::{Placement, Prompt, RowOwner};
 use row::Row;
-pub(crate) use row::common_prefix;
+pub(crate) use row::{CONVERSATION_LIFETIME, common_prefix, serves};
 pub(crate) use sparing::Spared;
 
 /// Maximum capacity, in tokens, of a KV row that shares its allocation (slab) with other rows.
@@ -53,7 +54,7 @@ const SHORT_RESERVE_DIVISOR: u64 = 16;
 pub(crate) const MIN_PREFIX_TOKENS: u32 = 16;
 /// Minimum length of a prefix that is cached together with recurrent states or a checkpoint. Both take many megabytes,
 /// however short the prefix is.
-const MIN_STATE_TOKENS: u32 = 256;
+pub(crate) const MIN_STATE_TOKENS: u32 = 256;
 /// Minimum length of a prefix that gets a checkpoint when several prompts are known to share the prefix. Lower than
 /// `MIN_STATE_TOKENS`, since all these prompts reuse the same checkpoint.
 pub(crate) const MIN_BRANCH_TOKENS: u32 = 32;

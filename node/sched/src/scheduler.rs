@@ -25,6 +25,7 @@ mod disk;
 mod images;
 mod kv;
 mod prefixes;
+mod prewarm;
 mod progress;
 mod queues;
 mod sharing;
@@ -32,6 +33,7 @@ mod slots;
 mod speculation;
 mod stages;
 mod steps;
+mod surplus;
 mod tier_work;
 mod time_shares;
 mod turns;
@@ -105,6 +107,10 @@ pub struct Scheduler {
     pub(crate) waiting: PerClass<BTreeSet<(Duration, SequenceId)>>,
     /// Sequences that were dropped from a full queue to make room for another client. Cleared by `take_displaced`.
     displaced: Vec<SequenceId>,
+    /// Prewarmings that wait for an idle engine.
+    prewarms: BTreeMap<SequenceId, Sequence>,
+    /// Prewarmings that will not run. Cleared by `take_displaced`.
+    dropped_prewarms: Vec<SequenceId>,
     pub(crate) admissions: u64,
     /// The rate at which sequences leave each class's queue, for estimating waits.
     pub(crate) turnover: PerClass<Turnover>,
@@ -151,6 +157,8 @@ impl Scheduler {
             sequences: BTreeMap::new(),
             waiting: Default::default(),
             displaced: Vec::new(),
+            prewarms: BTreeMap::new(),
+            dropped_prewarms: Vec::new(),
             admissions: 0,
             turnover: Default::default(),
             turns: Turns::default(),
@@ -215,6 +223,7 @@ impl Scheduler {
         let ended: Vec<SequenceId> = self
             .sequences
             .iter()
+            .chain(&self.prewarms)
             .filter(|(_, sequence)| sequence.model == *model)
             .map(|(id, _)| *id)
             .collect();
@@ -234,6 +243,8 @@ impl Scheduler {
     /// Ends a waiting or running sequence, and frees its slot at once. Its KV stays cached if a later prompt may use
     /// it.
     pub fn end(&mut self, id: SequenceId) {
+        self.prewarms.remove(&id);
+        self.dropped_prewarms.retain(|dropped| *dropped != id);
         let sequence = self.sequences.get(&id);
         let keeps_row = sequence.is_some_and(|sequence| sequence.keeps_row && sequence.row.is_some());
         self.vacate(id, keeps_row);
@@ -282,12 +293,13 @@ impl Scheduler {
         }
     }
 
-    /// Whether the engine should be making progress on a sequence: the sequence is running or waiting for KV memory,
-    /// and its class is not paused.
+    /// Whether the engine should be making progress on a sequence: the sequence is running, or waiting for KV memory
+    /// or a prefix, and its class is not paused.
     pub fn is_served(&self, id: SequenceId) -> bool {
         self.sequences.get(&id).is_some_and(|sequence| {
             let is_paused = self.knobs.class(sequence.class).is_paused();
-            !is_paused && (sequence.is_running() || sequence.is_blocked)
+            let is_follower = || prefixes::awaited(self, sequence).is_some();
+            !is_paused && (sequence.is_running() || sequence.is_blocked || is_follower())
         })
     }
 

@@ -96,6 +96,15 @@ pub(crate) struct Stage {
     pub(crate) limit: u32,
 }
 
+/// A prefix that a waiting sequence will copy from a running one, its source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AwaitedPrefix {
+    pub(crate) source: SequenceId,
+    /// Tokens that the waiting sequence would find in the cache without the wait.
+    pub(crate) start: u32,
+    pub(crate) end: u32,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct Sequence {
     pub(crate) model: ModelName,
@@ -123,6 +132,8 @@ pub(crate) struct Sequence {
     pub(crate) has_yielded_memory: bool,
     /// The earlier sequence, blocked on memory, that this sequence was admitted ahead of.
     pub(crate) overtook: Option<SequenceId>,
+    /// The prefix for which the sequence has last stayed in the queue.
+    pub(crate) awaited: Option<AwaitedPrefix>,
     /// Number of tokens that the sequence may still generate.
     pub(crate) left: u32,
     pub(crate) phase: Phase,
@@ -177,6 +188,7 @@ impl Sequence {
             is_blocked: false,
             has_yielded_memory: false,
             overtook: None,
+            awaited: None,
             left: new.max_new.min(context - tokens),
             phase: Phase::Waiting,
             queue_key,
@@ -225,6 +237,11 @@ impl Sequence {
             Phase::Prefill { done } => Some(done),
             Phase::Waiting | Phase::Decode => None,
         }
+    }
+
+    /// Rank among long prompts, the lowest first: the tokens left, less those that other prompts have prefilled meanwhile.
+    pub(crate) fn prompt_rank(&self, done: u32) -> u32 {
+        (self.known() - done).saturating_sub(self.passed)
     }
 
     /// Maximum number of tokens that the next chunk may prefill when `done` tokens are already prefilled. The chunk

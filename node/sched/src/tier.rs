@@ -43,14 +43,12 @@ impl Tier {
         Self::Batch,
     ];
 
-    /// The tier of a sequence, given the prefill chunk size `chunk`. A prompt counts as short if at most half a chunk
-    /// is left, so that two short prompts fit in one step. `MAX_SHARED_PREFILL_TOKENS` caps the chunk size used here,
-    /// so that a GPU's large chunks do not stall decodes.
+    /// The tier of a sequence, given the prefill chunk size `chunk`.
     pub(crate) fn of(sequence: &Sequence, chunk: u32, is_editor_active: bool) -> Self {
         match (sequence.class, sequence.phase) {
             _ if sequence.stage.is_some() => Self::Stage,
             (Class::Interactive, Phase::Prefill { done })
-                if sequence.known() - done > chunk.min(MAX_SHARED_PREFILL_TOKENS) / 2 =>
+                if Self::is_long(sequence.known() - done, chunk) =>
             {
                 Self::LongPrompts
             }
@@ -60,6 +58,12 @@ impl Tier {
             (Class::Batch, _) if sequence.is_unmarked => Self::Lists,
             (Class::Batch, _) => Self::Batch,
         }
+    }
+
+    /// Whether a prompt with `left` tokens to prefill is long. A short one has at most half a chunk left, so that two fit in
+    /// one step. `MAX_SHARED_PREFILL_TOKENS` caps the chunk, so that a GPU's large chunks do not stall decodes.
+    pub(crate) fn is_long(left: u32, chunk: u32) -> bool {
+        left > chunk.min(MAX_SHARED_PREFILL_TOKENS) / 2
     }
 
     /// The tier in which the vision tower runs for a sequence of this class.

@@ -50,7 +50,7 @@ fn admitted(scheduler: &mut Scheduler, sequences: impl IntoIterator<Item = NewSe
 #[test]
 fn an_editor_gets_a_slot_however_many_unmarked_requests_and_searches_are_open() {
     let mut scheduler = scheduler(EngineKnobs::default());
-    assert_eq!(admitted(&mut scheduler, (0..100).map(|id| unmarked(id, 10))).len(), 16);
+    assert_eq!(admitted(&mut scheduler, (0..100).map(|id| unmarked(id, 10))).len(), 32);
     assert_eq!(admitted(&mut scheduler, (100..1000).map(search)).len(), 2);
     assert_eq!(scheduler.sequence_counts(None, None).waiting as usize, limits::QUEUE.capacity);
 
@@ -81,7 +81,7 @@ fn unmarked_requests_keep_a_single_slot_and_lose_none_to_running_editors() {
 
     let mut scheduler = scheduler(EngineKnobs::default());
     admitted(&mut scheduler, (100..103).map(editors));
-    assert_eq!(admitted(&mut scheduler, (0..30).map(|id| unmarked(id, 10))).len(), 16);
+    assert_eq!(admitted(&mut scheduler, (0..50).map(|id| unmarked(id, 10))).len(), 32);
 }
 
 /// Beside one answer, the most slices that these prompts get in a row, and the longest time between two of its tokens.

@@ -1,7 +1,11 @@
 //! The KV cache under agents' conversations at their real sizes, and under random ones.
 
+mod documents;
+mod followers;
 mod jobs;
 mod memory;
+mod prewarming;
+mod surplus;
 mod world;
 
 use std::time::Duration;

@@ -192,6 +192,10 @@ impl Backend for NodeBackend {
         self.ingress.generate(request, for_clouds).await
     }
 
+    async fn prewarm(&self, request: Request, node: NodeId) -> Result<(), Failure> {
+        self.ingress.prewarm(request, node).await
+    }
+
     async fn unload(&self, model: &ModelName) -> Result<(), String> {
         self.ingress.unload(model).await
     }

@@ -23,7 +23,7 @@ use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{
     Accounting, Aliases, AnswerSource, Class, Effort, Failure, Fallback, ModelName, NodeId, Request,
-    SamplingDefaults, SamplingOverrides, ShedLevel, Slo, SloSet, TextRequest, Truncation,
+    SamplingDefaults, SamplingOverrides, ShedLevel, Slo, SloSet, Task, TextRequest, Truncation,
 };
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
 use pomona_node_decide::ingress::under_illness;
@@ -145,8 +145,20 @@ impl Ingress {
     pub(crate) async fn generate_here(&self, request: Request) -> Result<GenerationStream, Failure> {
         self.check_digests(&request)?;
         self.share.check(&request)?;
+        if request.task == Task::Prewarm {
+            return self.supervisor.prewarm(request).await.map(|()| pomona_dispatch::taken_over(self.id));
+        }
         let (events, stop_handle) = self.supervisor.generate(request).await?;
         Ok(GenerationStream { source: AnswerSource::Node(self.id), events, stop_handle })
+    }
+
+    /// Sends a prewarming to the node that has answered, through the nearest coordinator unless it is this one.
+    pub(crate) async fn prewarm(&self, request: Request, node: NodeId) -> Result<(), Failure> {
+        if node == self.id {
+            return self.generate_here(request).await.map(drop);
+        }
+        let (_, session) = self.nearest_coordinators().await.into_iter().next().ok_or(Failure::NodeLost)?;
+        pomona_dispatch::request_prewarm(&session, node, request).await
     }
 
     pub(crate) fn aliases(&self) -> Aliases {

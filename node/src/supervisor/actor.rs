@@ -4,6 +4,7 @@
 mod dormancy;
 mod events;
 mod illness;
+mod prewarming;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use super::kills::Kills;
 use super::limit_probe::LimitProbe;
 use super::machine_now::MachineNow;
 use super::models::Models;
+use super::prewarms::Prewarms;
 use super::process::EngineProgram;
 use super::prompts::Prompts;
 use super::self_test::{SelfTest, Tested};
@@ -57,6 +59,7 @@ pub(super) struct Actor {
     status: EngineStatus,
     models: Models,
     sequences: Sequences,
+    prewarms: Prewarms,
     settings: Settings,
     shared: Shared,
 }
@@ -110,6 +113,7 @@ impl Actor {
             models: Models::new(store, setup.models),
             node: setup.node,
             sequences: Sequences::new(setup.node, kv_sockets),
+            prewarms: Prewarms::default(),
             settings: Settings::new(
                 setup.knobs,
                 setup.slos,
@@ -173,6 +177,9 @@ impl Actor {
         match message {
             Message::Start { request, events, stop_signal } => {
                 self.start_sequence(*request, events, stop_signal)
+            }
+            Message::Prewarm { request, verdict } => {
+                let _ = verdict.send(self.start_prewarm(*request));
             }
             Message::Target { generation, models } => {
                 if self.models.set_target(generation, models) {
@@ -368,7 +375,7 @@ impl Actor {
             self.models.forget_failures();
         }
         let has_models = self.has_models();
-        let is_running_batch = self.status.is_running_batch();
+        let is_running_batch = self.is_running_paced_work();
         self.settings.on_tick(self.engine.process(), &self.shared.machine, is_running_batch, has_models);
         self.limit_memory();
         let has_agents = self.sequences.has_agents();
@@ -377,8 +384,8 @@ impl Actor {
         if let Some(engine) = self.engine.process() {
             let is_laptop = self.idle_policy.is_laptop(&self.shared.machine);
             // Other programs use an adopted server too.
-            let may_rest =
-                is_laptop && self.sequences.is_empty() && self.engine.program() != EngineProgram::Adopted;
+            let is_idle = self.sequences.is_empty() && self.prewarms.is_empty();
+            let may_rest = is_laptop && is_idle && self.engine.program() != EngineProgram::Adopted;
             if !may_rest || self.health.wants_laptops_report() {
                 engine.ask_for_report();
                 self.health.on_report_asked();
@@ -396,6 +403,7 @@ impl Actor {
         }
         self.review_illness();
         self.review_dormancy();
+        self.review_prewarms();
         self.sequences.review_parked(&self.models);
         self.models.forget_outdated_failures();
         self.reconcile();

@@ -250,6 +250,14 @@ impl Models {
         has_second.then(|| self.name_in_engine(&model.next_version()))
     }
 
+    /// The engine's name of a request's model, if that version serves from memory and is to stay.
+    pub(super) fn serving_name(&self, Request { model, digests, .. }: &Request) -> Option<ModelName> {
+        let is_serving = self.loads.serving(model).is_some_and(|serving| serving.digests.loads_like(digests));
+        let stays =
+            self.turns.is_open(model) && !self.dormant.contains(model) && !self.changes.holds_back(model);
+        (is_serving && stays).then(|| self.name_in_engine(model))
+    }
+
     /// Whether the engine was told to load other weights under this name.
     pub(super) fn has_other_weights(&self, model: &ModelName, weights: &str) -> bool {
         let requested = self.loads.requested(model);

@@ -222,6 +222,12 @@ impl Settings {
         (is_running_batch && self.pace < FULL_PACE) || self.agent_pace < FULL_PACE
     }
 
+    /// Whether the machine may do paced work that no client has asked for.
+    pub(super) fn allows_optional_work(&self, machine: &MachineNow) -> bool {
+        self.shed_level() == ShedLevel::Normal
+            && self.conditions(machine).is_some_and(|conditions| conditions.allow_optional_work())
+    }
+
     /// Whether these settings may stall work of a class in a healthy engine.
     pub(super) fn may_stand(&self, class: Class) -> bool {
         may_stand(class, self.shed_level(), self.pace, self.is_short)
@@ -293,18 +299,20 @@ impl Settings {
 
     /// Whether the machine allows tuning now; `None` before its first reading.
     fn may_tune(&mut self, machine: &MachineNow) -> Option<bool> {
-        let power = machine.power_state()?;
-        let is_short_of_memory = machine.is_short_of_memory();
+        let conditions = self.conditions(machine)?;
+        Some(self.tuning_permit.allows(&conditions, machine.read_at()))
+    }
+
+    fn conditions(&self, machine: &MachineNow) -> Option<TuningConditions> {
+        let (power, is_short_of_memory) = (machine.power_state()?, machine.is_short_of_memory());
         let now = self.instructions.borrow();
-        let conditions = TuningConditions {
+        Some(TuningConditions {
             power,
             is_laptop: machine.has_battery(),
             budget: now.comfort,
             is_short_of_memory,
             is_draining: now.is_draining,
-        };
-        drop(now);
-        Some(self.tuning_permit.allows(&conditions, machine.read_at()))
+        })
     }
 }
 

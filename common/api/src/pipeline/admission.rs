@@ -19,6 +19,7 @@ use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::answer_plan::starter;
 use crate::pipeline::fill;
+use crate::pipeline::prewarm::{self, Prewarm};
 use crate::pipeline::resolve::resolve;
 use crate::pipeline::running::Running;
 use crate::pipeline::start::Start;
@@ -70,8 +71,9 @@ pub(crate) async fn begin<B: Backend>(
     let ingress_stats = backend.ingress_stats();
     let permit = admit(&**backend, caller, class, class_reason).inspect_err(note_refusal)?;
     let lane = (class, body_bytes + request.stored_bytes);
+    let may_prewarm = prewarm::may_follow(&request, class, headers);
     let (request, resolved) =
-        resolve(&**backend, request, &model, lane, caller).await.inspect_err(note_refusal)?;
+        resolve(&**backend, request, &model, lane, caller, may_prewarm).await.inspect_err(note_refusal)?;
     lease.shrink_to(&request);
     let mut start = Start {
         sampling: sampling_for(&**backend, &request, &model).await,
@@ -113,6 +115,7 @@ pub(crate) async fn begin<B: Backend>(
         streams,
         plans,
         start: starter(backend.clone()),
+        prewarm: resolved.renderer.map(|renderer| Prewarm::new(backend.clone(), renderer, lane.1)),
         tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
     })
 }

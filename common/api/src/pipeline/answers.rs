@@ -19,7 +19,7 @@ use futures_util::{FutureExt, StreamExt};
 use pomona_common::failure::AnswerFault;
 use pomona_common::protocol::generation::{Chunk, GenerationEvent, TokenLogprob};
 use pomona_common::protocol::prefill::PrefillProgress;
-use pomona_common::{Accounting, AnswerSource, Failure, Request, Reuse, TextPart};
+use pomona_common::{Accounting, AnswerSource, Failure, Request, Reuse, TextPart, limits};
 use pomona_text::{Call, Part};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ use crate::pipeline::answer_plan::Starting;
 use crate::pipeline::answers::choice::{Choice, Cut, PendingGeneration};
 use crate::pipeline::answers::deadline::Deadline;
 pub(crate) use crate::pipeline::answers::event::{AnswerUpdate, Ending, Event, Scored};
-use crate::pipeline::answers::reader::Delta;
+use crate::pipeline::answers::reader::{Delta, Piece};
 use crate::pipeline::running::Running;
 use crate::request::conversation::arguments as arguments_of;
 
@@ -59,6 +59,8 @@ pub(crate) struct Answers {
     /// Whether any generation has sent a token, or has ended.
     has_output: bool,
     has_text: bool,
+    /// The answer's text, if the next prompt may be prewarmed.
+    text: String,
     is_done: bool,
 }
 
@@ -79,11 +81,18 @@ impl Answers {
             has_slot: false,
             has_output: false,
             has_text: false,
+            text: String::new(),
             is_done: false,
         };
 
+        // Other servers cannot take a slot back for another caller, so they get only the guaranteed answers.
+        let is_on_engines =
+            answers.running.text.is_some() && streams.iter().all(|stream| stream.source.node().is_some());
         for (index, stream) in streams.into_iter().enumerate() {
             answers.attach(index, stream);
+        }
+        if is_on_engines {
+            (answers.started..limits::CHOICES_IN_FLIGHT).for_each(|_| answers.start_next());
         }
         answers
     }
@@ -343,7 +352,8 @@ impl Answers {
         choice.end_first_part(of_first);
         choice.pending = Some(PendingGeneration { rest: Some(rest), refusal: None });
         self.deadline = deadline(&self.running, self.choices.len());
-        self.resuming = Some((index, (self.running.start)(self.later_plan(index))));
+        let plan = self.later_plan(index);
+        self.resuming = Some((index, (self.running.start)(plan)));
     }
 
     /// Starts the next answer that waits for its turn, if any.
@@ -354,7 +364,8 @@ impl Answers {
         }
 
         self.started += 1;
-        let starting = (self.running.start)(self.later_plan(index));
+        let plan = self.later_plan(index);
+        let starting = (self.running.start)(plan);
         self.starting.push(starting.map(move |stream| (index, stream)).boxed());
     }
 
@@ -392,6 +403,12 @@ impl Answers {
         self.choices[choice].note_deltas(&deltas);
         if let Some(check) = &mut self.choices[choice].check {
             check.push(&deltas);
+        }
+        if self.running.prewarm.is_some() {
+            self.text.extend(deltas.iter().filter_map(|delta| match delta {
+                Delta::Piece(Piece::Text(text)) => Some(text.as_str()),
+                _ => None,
+            }));
         }
         if !self.has_text {
             self.has_text = true;

@@ -1,5 +1,7 @@
 //! Tokenises prompts, where the cluster has the model's tokenizer.
 
+mod renderer;
+
 use std::sync::Arc;
 
 use pomona_common::failure::InvalidCode;
@@ -22,6 +24,10 @@ use crate::request::completion::{CompletionRequest, FinalMessage, Prompt};
 use crate::request::images;
 use crate::request::lanes::LANES;
 use crate::request::output;
+pub(super) use renderer::Renderer;
+
+/// Tokens from which a user's message may be a document that gets further questions.
+const LONG_QUESTION_TOKENS: usize = 1024;
 
 /// The prompts of a request as they travel.
 pub(crate) struct Resolved {
@@ -30,6 +36,8 @@ pub(crate) struct Resolved {
     pub(crate) prompts: Vec<ResolvedPrompt>,
     /// Whether images became notes only because no machine could say if the model sees. That suits a cloud alone.
     pub(crate) is_vision_unknown: bool,
+    /// Set if the caller has asked to keep it.
+    pub(super) renderer: Option<Renderer>,
 }
 
 impl Resolved {
@@ -54,6 +62,8 @@ pub(crate) struct ResolvedPrompt {
     pub(crate) boundaries: Vec<u32>,
     /// See [`pomona_common::Hints::is_first_turn`].
     pub(crate) is_first_turn: bool,
+    /// See [`pomona_common::Hints::has_long_question`].
+    pub(crate) has_long_question: bool,
     /// The prompt's text, where it is to be echoed.
     pub(crate) echo: String,
     /// Whether text was left out, as `/infill` allows.
@@ -92,6 +102,7 @@ pub(crate) async fn resolve<B: Backend>(
     model: &ModelRecord,
     lane: (Class, usize),
     caller: &Caller,
+    keeps_renderer: bool,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
     let origin = origin_of(backend, caller);
     let cache_salt = CacheScope::of(CallerId::new(caller.cache_salt(), origin)).number();
@@ -111,32 +122,39 @@ pub(crate) async fn resolve<B: Backend>(
         }
         None => (request, None),
     };
-    let default_effort = backend.default_effort(&model.name);
-    let shows_schemas = backend.access().shows_schemas();
-    let (reader, model) = (text.clone(), model.clone());
+    let mut renderer = Renderer {
+        text: text.clone(),
+        model: model.clone(),
+        usable_context,
+        default_effort: backend.default_effort(&model.name),
+        class: lane.0,
+        shows_schemas: backend.access().shows_schemas(),
+        cache_salt,
+        files,
+        with_images: None,
+    };
     // Megabytes of text take a second: not on the threads that keep sessions alive.
     let resolve = move || -> Result<_, Refusal> {
-        let target = Target {
-            text: &reader,
-            model: &model,
-            usable_context,
-            default_effort,
-            class: lane.0,
-            begins_turn: begins_turn(&request),
-            shows_schemas,
-            cache_salt,
-        };
-        let prompts = match files {
-            Some(files) => with_images(target, &mut request, &files)?,
+        let kept = (keeps_renderer && renderer.files.is_some()).then(|| without_urls(request.messages()));
+        let target = renderer.target(&request);
+        let prompts = match &renderer.files {
+            Some(files) => with_images(target, &mut request, files)?,
             None => with_notes(target, &mut request)?,
         };
         let images = prompts.iter().flat_map(|prompt| &prompt.images);
         request.image_bytes = images.map(|image| image.file.len()).sum();
-        Ok((request, prompts))
+        renderer.with_images = kept.filter(|_| request.image_bytes > 0);
+        Ok((request, prompts, keeps_renderer.then_some(renderer)))
     };
-    let (request, prompts) = LANES.run(lane, resolve).await??;
-    let text = Some(text);
-    Ok((request, Resolved { text, prompts, is_vision_unknown }))
+    let (request, prompts, renderer) = LANES.run(lane, resolve).await??;
+    Ok((request, Resolved { text: Some(text), prompts, is_vision_unknown, renderer }))
+}
+
+/// The addresses of images hold their files once more.
+fn without_urls(messages: &[Message]) -> Vec<Message> {
+    let mut messages = messages.to_vec();
+    messages.iter_mut().flat_map(|message| &mut message.images).for_each(|image| image.url = String::new());
+    messages
 }
 
 /// The model's vision settings if the messages need them, and whether they are unknown for the moment.
@@ -168,7 +186,7 @@ fn for_adopted(
         size.check_estimate(tokens, tokens as usize * TOKEN_BYTES)?;
         prompts.push(ResolvedPrompt { tokens, ..ResolvedPrompt::default() });
     }
-    Ok((request, Resolved { text: None, prompts, is_vision_unknown: false }))
+    Ok((request, Resolved { text: None, prompts, is_vision_unknown: false, renderer: None }))
 }
 
 /// Resolves all prompts as for a model that reads text only.
@@ -243,6 +261,7 @@ fn resolve_one(
     let ids = match prompt {
         Prompt::Chat(messages) => {
             let (rendered, encoded) = encode_chat(target, request, messages, size, files)?;
+            resolved.has_long_question = has_long_question(messages, &rendered.text, encoded.ids.len());
             (resolved.start, grammar) = (rendered.start, rendered.grammar);
             resolved.forbidden_tokens = rendered.forbidden_tokens;
             resolved.boundaries = encoded.boundaries;
@@ -339,6 +358,12 @@ fn encode_chat(
 fn is_first_turn(messages: &[Message]) -> bool {
     let earlier = messages.split_last().map_or(messages, |(_, earlier)| earlier);
     earlier.iter().all(|message| message.role != "assistant")
+}
+
+/// Estimates the last message's tokens from its share of the prompt's text.
+fn has_long_question(messages: &[Message], text: &str, tokens: usize) -> bool {
+    let question = messages.last().filter(|message| message.role == "user");
+    question.is_some_and(|question| question.content.len() * tokens >= LONG_QUESTION_TOKENS * text.len())
 }
 
 /// The prompt has the `shown` messages. Its boundaries are those of the client's own, which its next turn repeats.

@@ -22,7 +22,7 @@ impl Restarts {
         tracing::warn!("starting a spoiled answer again");
 
         running.tally.start_again();
-        for plan in &running.plans[..running.plans.len().min(limits::CHOICES_IN_FLIGHT)] {
+        for plan in &running.plans[..running.plans.len().min(limits::GUARANTEED_CHOICES)] {
             let started = (running.start)(plan.again(plan.work.clone()));
             let stream = started.await.inspect_err(|failure| running.tally.failed(failure))?;
             running.source = stream.source.clone();

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::backend::GenerationStream;
 use crate::pipeline::answer_plan::{AnswerPlan, Starter};
+use crate::pipeline::prewarm::Prewarm;
 use crate::pipeline::resolve::ResolvedPrompt;
 use crate::request::body::Lease;
 use crate::request::completion::CompletionRequest;
@@ -44,6 +45,8 @@ pub(crate) struct Running {
     /// A plan for every answer, including those that start later.
     pub(crate) plans: Vec<AnswerPlan>,
     pub(crate) start: Starter,
+    /// Set if a person's question may follow the answer.
+    pub(crate) prewarm: Option<Prewarm>,
     pub(crate) tally: Tally,
     /// Time limit for getting a slot.
     pub(crate) waits: Duration,

@@ -60,7 +60,7 @@ impl Start<'_> {
         }
 
         let mut streams = Vec::new();
-        for plan in plans.iter_mut().take(limits::CHOICES_IN_FLIGHT) {
+        for plan in plans.iter_mut().take(limits::GUARANTEED_CHOICES) {
             let stream = plan.clone().start(backend).await?;
             // A node has come back, and must not answer without images that it could see.
             if self.resolved.is_vision_unknown && stream.source.node().is_some() {
@@ -282,6 +282,7 @@ impl Start<'_> {
             hints: Hints {
                 boundaries: prompt.boundaries.clone(),
                 is_first_turn: prompt.is_first_turn,
+                has_long_question: prompt.has_long_question,
                 loop_guard: !self.request.ignore_eos,
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
                 only_nodes: self.only_nodes.to_vec(),

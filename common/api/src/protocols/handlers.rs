@@ -136,7 +136,7 @@ pub(crate) async fn count_tokens<B: Backend>(
         caller.may_ask(&model.name)?;
         let _ticket = backend.access().begin(caller, &model.name)?;
         let _permit = backend.ingress_stats().permit(Class::Background, caller_id(&**backend, caller))?;
-        let (request, resolved) = resolve(&**backend, request, &model, lane, caller).await?;
+        let (request, resolved) = resolve(&**backend, request, &model, lane, caller, false).await?;
         let tokens: u32 = resolved.prompts.iter().map(|prompt| prompt.tokens).sum();
         let unseen = request.image_notes - resolved.images();
         Ok(with_unseen_images(json!({ "input_tokens": tokens }), unseen))

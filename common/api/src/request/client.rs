@@ -16,6 +16,9 @@ pub const PROGRESS_HEADER: &str = "x-pomona-progress";
 /// Also sent by Claude Code's SDK and its editors' extensions.
 const CLAUDE_CODE_AGENT: &str = "claude-cli/";
 
+/// The headers with which Claude Code, Codex and OpenCode mark a sub-agent's requests.
+const SUB_AGENT_HEADERS: [&str; 3] = ["x-claude-code-agent-id", "x-openai-subagent", "x-parent-session-id"];
+
 /// Replaces a name that the cluster does not know, such as a vendor's in a subagent's file, by the client's fallback.
 pub(crate) fn use_fallback_model<B: Backend>(
     backend: &B,
@@ -32,6 +35,10 @@ pub(crate) fn use_fallback_model<B: Backend>(
 
 pub(crate) fn wants_progress(headers: &HeaderMap) -> bool {
     headers.get(PROGRESS_HEADER).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
+}
+
+pub(crate) fn is_sub_agent(headers: &HeaderMap) -> bool {
+    SUB_AGENT_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
 /// Claude Code switches reasoning off by leaving `thinking` out, and still sends its effort.

@@ -59,6 +59,8 @@ pub(super) trait Fake: Send + Sync + 'static {
     }
 
     fn start(&self, request: Request, may_spill: bool) -> Result<Events, Failure>;
+
+    fn on_prewarm(&self, _request: Request) {}
 }
 
 pub(super) struct Base {
@@ -129,6 +131,11 @@ impl<T: Fake> Backend for T {
             context: 2048,
             created_s: 0,
         })
+    }
+
+    async fn prewarm(&self, request: Request, _node: NodeId) -> Result<(), Failure> {
+        self.on_prewarm(request);
+        Ok(())
     }
 
     fn usable_context(&self, _: &ModelRecord, _origin: Option<NodeId>) -> Option<u32> {

@@ -21,6 +21,7 @@ struct Counts {
     started: usize,
     refused: usize,
     later_answers: usize,
+    may_spill: usize,
     running: usize,
     most_running: usize,
 }
@@ -53,7 +54,7 @@ impl Fake for Repeating {
         bundle(TOKENIZER, TEMPLATE, 1)
     }
 
-    fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {
+    fn start(&self, request: Request, may_spill: bool) -> Result<Events, Failure> {
         let mut counts = self.counts.lock().unwrap();
         if counts.started == self.overload.after && counts.refused < self.overload.refusals {
             counts.refused += 1;
@@ -68,6 +69,7 @@ impl Fake for Repeating {
         }
         counts.started += 1;
         counts.later_answers += usize::from(request.hints.is_later_answer);
+        counts.may_spill += usize::from(may_spill);
         counts.running += 1;
         counts.most_running = counts.most_running.max(counts.running);
 
@@ -104,8 +106,8 @@ fn prompts(count: usize) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn up_to_128_answers_are_served_in_order_and_four_at_a_time() {
-    for (count, n) in [(20, 1), (1, 128), (64, 2)] {
+async fn up_to_128_answers_are_served_in_order_and_32_at_a_time() {
+    for (count, n) in [(40, 1), (1, 128), (64, 2)] {
         let prompts = prompts(count);
         let (status, body, counts) = ask(NO_OVERLOAD, json!({ "prompt": prompts, "n": n })).await;
         assert_eq!((status, counts.most_running), (200, limits::CHOICES_IN_FLIGHT), "{body}");
@@ -120,6 +122,12 @@ async fn up_to_128_answers_are_served_in_order_and_four_at_a_time() {
         assert_eq!(body["usage"]["prompt_tokens"], prompts.concat().len());
         assert_eq!(body["usage"]["completion_tokens"], n * prompts.concat().len());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn answers_beyond_the_first_four_do_not_spill() {
+    let (status, body, counts) = ask(NO_OVERLOAD, json!({ "prompt": prompts(32) })).await;
+    assert_eq!((status, counts.started, counts.may_spill), (200, 32, limits::GUARANTEED_CHOICES), "{body}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -40,6 +40,7 @@ pub(super) struct Reciter {
     /// Reported before each end, with the whole prompt but one token as cached.
     reuse: Option<Reuse>,
     pub(super) requests: Mutex<Vec<Request>>,
+    pub(super) prewarms: Mutex<Vec<Request>>,
     base: Base,
 }
 
@@ -91,6 +92,7 @@ impl Reciter {
             width: 1,
             reuse: None,
             requests: Mutex::default(),
+            prewarms: Mutex::default(),
             base: Base::new(),
         }
     }
@@ -213,6 +215,10 @@ impl Fake for Reciter {
             "version": "1.0", "decoder": { "type": "Fuse" }, "model": model, "added_tokens": added.collect::<Value>(),
         });
         bundle(&tokenizer.to_string(), &self.template, 128 + self.added.len() as u32)
+    }
+
+    fn on_prewarm(&self, request: Request) {
+        self.prewarms.lock().unwrap().push(request);
     }
 
     fn start(&self, request: Request, _: bool) -> Result<Events, Failure> {

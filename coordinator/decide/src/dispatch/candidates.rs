@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::machine::report::EngineReport;
+use pomona_common::policy::knobs::GUARANTEED_UNMARKED_SLOTS;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, NodeId, Request, Task};
 use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge, hold_back_laptops};
@@ -84,7 +85,9 @@ impl Cluster<'_> {
         let engine = node.report.as_ref()?.engine.as_ref()?;
         let loaded = engine.models.get(&request.model)?;
         let of_model = loaded.running.saturating_add(loaded.waiting);
-        let slots = open_slots(request, engine);
+        let open = open_slots(request, engine);
+        let is_unmarked = request.class == Class::Interactive && request.has_default_class();
+        let slots = if is_unmarked { open.min(GUARANTEED_UNMARKED_SLOTS) } else { open };
         let reported = reported_sequences(request, engine);
         let taken = taken_slots(request, engine, &node.in_flight);
         let shed_level = state.shedding(node.id).shed_level;
@@ -113,7 +116,7 @@ impl Cluster<'_> {
             is_personal: state.is_personal(node.id),
             slots,
             full,
-            has_just_filled: full && reported < slots && !lacks_memory(0),
+            has_just_filled: full && reported < open && !lacks_memory(0),
             warm: Candidate::warmth(hit, request.class, shed_level, reported >= slots, slots),
             speed: node.speed,
             context: ContextFit::of(request, node.context),

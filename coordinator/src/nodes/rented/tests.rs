@@ -5,8 +5,8 @@ use std::sync::Arc;
 use pomona_common::protocol::admin::AdminCall;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{
-    Aliases, KeyId, LengthRefusal, LengthRefusals, ModelDigests, ModelRecord, Request, SamplingDefaults,
-    SamplingOverrides, TextPrompt, TextRequest, Truncation,
+    Aliases, KeyId, LengthRefusal, LengthRefusals, MachineRole, ModelDigests, ModelRecord, Request,
+    SamplingDefaults, SamplingOverrides, TextPrompt, TextRequest, Truncation,
 };
 use pomona_decide::{NodeRecord, Revision};
 

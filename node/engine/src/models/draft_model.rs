@@ -10,7 +10,7 @@ mod tests;
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
 use pomona_common::vision::is_image_id;
-use pomona_sched::{KvOp, KvSlot, MAX_DRAFTER_SEQUENCES, RowCost, SequenceId, SlabId};
+use pomona_sched::{KvOp, KvSlot, RowCost, SequenceId, SlabId};
 
 use crate::kv::KvSlabs;
 use crate::kv::state_write::Overlay;
@@ -19,6 +19,8 @@ use crate::pass::Feed;
 use crate::runtime::timeline;
 pub(crate) use loading::DraftLoading;
 
+/// Sequences that have a row at once. Their memory is reserved with the weights.
+pub(crate) const MAX_SEQUENCES: usize = 2;
 /// Tokens of a row. A full one begins again.
 const CONTEXT_TOKENS: u32 = 2048;
 /// Most tokens that are read at once, and those with which a row begins.
@@ -83,7 +85,7 @@ pub(crate) struct DraftModel {
 
 /// Bytes of all rows, and of the drafts' states.
 fn kv_bytes(cost: RowCost) -> u64 {
-    MAX_DRAFTER_SEQUENCES as u64 * cost.of(CONTEXT_TOKENS.into()) + cost.state
+    MAX_SEQUENCES as u64 * cost.of(CONTEXT_TOKENS.into()) + cost.state
 }
 
 impl DraftModel {
@@ -146,7 +148,7 @@ impl DraftModel {
             rows,
             capacity: CONTEXT_TOKENS,
         };
-        if self.rows.len() >= MAX_DRAFTER_SEQUENCES {
+        if self.rows.len() >= MAX_SEQUENCES {
             self.kv.apply(resize(self.rows.remove(0).id, 0))?;
         }
         self.kv.apply(resize(text.id, 0))?;

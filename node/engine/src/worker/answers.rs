@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pomona_common::machine::report::{EngineBuild, EngineReport};
-use pomona_common::{Accounting, Chunk, FinishReason, GenerationEvent, ModelName, Reuse};
+use pomona_common::{Accounting, Chunk, FinishReason, GenerationEvent, ModelName, Reuse, Task};
 use pomona_sched::{Scheduler, SequenceId, Step};
 
 use super::stats::Stats;
@@ -41,16 +41,18 @@ impl Answers {
         scheduler: &mut Scheduler,
     ) -> EngineReport {
         let weights = models.weights().map(|(model, bytes)| (model.clone(), bytes)).collect();
-        let canary = sequences.iter().find(|(_, sequence)| sequence.is_canary());
-        let canary = canary.map(|(_, canary)| (canary.request.class, &canary.request.model));
-        self.stats.report(&self.build, scheduler, &weights, canary)
+        let prewarm = scheduler.running_prewarm();
+        let uncounted = sequences.iter().find(|(id, sequence)| sequence.is_canary() || Some(*id) == prewarm);
+        let uncounted = uncounted.map(|(_, sequence)| (sequence.request.class, &sequence.request.model));
+        self.stats.report(&self.build, scheduler, &weights, uncounted)
     }
 
     pub(crate) fn count_step(&mut self, step: &Step, took: Duration, sequences: &mut Sequences) {
         let tokens: u32 = step.rows.iter().map(|row| row.len).sum();
         let mut rows = BTreeMap::new();
         for row in &step.rows {
-            if let Some(sequence) = sequences.get_mut(row.id) {
+            if let Some(sequence) = sequences.get_mut(row.id).filter(|one| one.request.task != Task::Prewarm)
+            {
                 let share = f64::from(row.len) / f64::from(tokens.max(1));
                 sequence.step_share_ms += took.as_secs_f64() * 1e3 * share;
                 *rows.entry(sequence.request.class).or_default() += 1;
@@ -66,7 +68,7 @@ impl Answers {
     }
 
     fn count_token(&mut self, sequence: &Sequence, now: Duration) {
-        if sequence.is_canary() {
+        if !sequence.is_counted() {
             return;
         }
         let class = sequence.request.class;
@@ -78,7 +80,7 @@ impl Answers {
     }
 
     fn count_end(&mut self, sequence: &Sequence, reason: &FinishReason, accounting: &Accounting) {
-        if sequence.is_canary() || sequence.stage.is_some() {
+        if !sequence.is_counted() || sequence.stage.is_some() {
             return;
         }
         let class = sequence.request.class;
@@ -107,7 +109,12 @@ impl Answers {
             if is_silent && (scheduler.is_served(id) || scheduler.is_preempted(id)) {
                 let so_far = sequence.prefill_so_far(share_of_step(id, &sequence.request.model), now);
                 let prefill = so_far.and_then(|so_far| scheduler.prefill_event(id, so_far, now));
-                events.send_for(id, prefill.unwrap_or(GenerationEvent::Progress))?;
+                let awaited = || {
+                    scheduler
+                        .awaited_prefill_event(id, now)
+                        .filter(|_| sequence.request.hints.wants_prefill_progress)
+                };
+                events.send_for(id, prefill.or_else(awaited).unwrap_or(GenerationEvent::Progress))?;
             }
         }
         Ok(())

@@ -100,7 +100,7 @@ pub(crate) fn drop_drafter(
         return Err(error);
     }
     tracing::warn!(%model, error = %error.what(), "drafter failed, and is off until the next load");
-    scheduler.set_drafter(model, false);
+    scheduler.set_drafter(model, 0);
     if let Some(lane) = models.lane_mut(model) {
         lane.drafter = None;
     }
@@ -114,7 +114,7 @@ pub(crate) fn drop_mtp_head(model: &ModelName, models: &mut Models, scheduler: &
         lane.decoder.mtp_head = None;
         lane.drafter = None;
     }
-    scheduler.set_drafter(model, false);
+    scheduler.set_drafter(model, 0);
 }
 
 /// Picks the token after some drafts from a drafter's row of logits, which are those of the `kept` tokens or of all. The

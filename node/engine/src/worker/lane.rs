@@ -4,13 +4,14 @@ use pomona_common::failure::InvalidCode;
 use pomona_common::machine::speed::Staging;
 use pomona_common::{Failure, Request};
 use pomona_grammar::{Constraint, GrammarError, Vocabulary};
+use pomona_sched::MAX_DRAFTING_SEQUENCES;
 use pomona_store::EncoderConfig;
 
 use crate::checks::canary::Canary;
 use crate::checks::recovery::Recovery;
 use crate::kv::KvSlabs;
 use crate::models::decoder::Decoder;
-use crate::models::draft_model::DraftModel;
+use crate::models::draft_model::{self, DraftModel};
 use crate::models::encoder::Encoder;
 use crate::vision::TowerSource;
 
@@ -85,6 +86,16 @@ pub(crate) enum Drafter {
     /// The head in the lane's decoder.
     MtpHead,
     Model(Box<DraftModel>),
+}
+
+impl Drafter {
+    /// Number of running sequences up to which it drafts. Every pass writes a head's KV for all its rows.
+    pub(crate) fn max_sequences(&self) -> usize {
+        match self {
+            Self::MtpHead => MAX_DRAFTING_SEQUENCES,
+            Self::Model(_) => draft_model::MAX_SEQUENCES,
+        }
+    }
 }
 
 /// A loaded encoder, which has no KV cache.

@@ -9,7 +9,7 @@ use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 use pomona_sched::{RowCost, Scheduler};
 use pomona_store::EncoderConfig;
 
-use super::lane::{EncoderLane, Lane};
+use super::lane::{Drafter, EncoderLane, Lane};
 use crate::models::encoder::Encoder;
 use crate::tuning::tuner::Tuner;
 
@@ -130,7 +130,7 @@ impl Models {
             let context = lane.embeds.as_ref().map_or(decoder.config.context, |_| u32::MAX);
             scheduler.add_model(model.clone(), lane.kv.cost(), context);
             scheduler.set_draft_depth(model, decoder.backend.draft_depth(&decoder.config));
-            scheduler.set_drafter(model, lane.drafter.is_some());
+            scheduler.set_drafter(model, lane.drafter.as_ref().map_or(0, Drafter::max_sequences));
         }
         self.choose_paths(model, tuner, scheduler);
     }

@@ -168,6 +168,11 @@ impl Sequence {
         matches!(self.request.task, Task::Canary)
     }
 
+    /// Whether a client has asked for it, so that reports count it.
+    pub(crate) fn is_counted(&self) -> bool {
+        !matches!(self.request.task, Task::Canary | Task::Prewarm)
+    }
+
     /// Whether this engine has computed tokens or scores for it, which another attempt would build on.
     pub(crate) fn has_output(&self) -> bool {
         self.first_token.is_some() || self.scored > 1

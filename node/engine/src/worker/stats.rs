@@ -61,22 +61,22 @@ impl Stats {
         }
     }
 
-    /// All counters, with the scheduler's present state. The running `canary` request is left out.
+    /// All counters, with the scheduler's present state. The `uncounted` request, a canary or a prewarming, is left out.
     pub fn report(
         &mut self,
         build: &EngineBuild,
         scheduler: &mut Scheduler,
         weights: &BTreeMap<ModelName, u64>,
-        canary: Option<(Class, &ModelName)>,
+        uncounted: Option<(Class, &ModelName)>,
     ) -> EngineReport {
         let without = |SequenceCounts { waiting, running }, is_its: bool| {
-            let (canary_waits, canary_runs) = (is_its && running == 0, is_its && running > 0);
-            let waiting = waiting.saturating_sub(u32::from(canary_waits));
-            (waiting, running - u32::from(canary_runs))
+            let (it_waits, it_runs) = (is_its && running == 0, is_its && running > 0);
+            let waiting = waiting.saturating_sub(u32::from(it_waits));
+            (waiting, running - u32::from(it_runs))
         };
         for class in Class::ALL {
             let stats = scheduler.take_stats(class);
-            let is_its = canary.is_some_and(|(own, _)| own == class);
+            let is_its = uncounted.is_some_and(|(own, _)| own == class);
             let (waiting, running) = without(scheduler.sequence_counts(Some(class), None), is_its);
             let paused = self.paused.get(&class).copied().unwrap_or(0).min(running);
             let report = self.class(class);
@@ -89,7 +89,7 @@ impl Stats {
         let models = weights
             .iter()
             .map(|(model, bytes)| {
-                let is_its = canary.is_some_and(|(_, own)| own == model);
+                let is_its = uncounted.is_some_and(|(_, own)| own == model);
                 let (waiting, running) = without(scheduler.sequence_counts(None, Some(model)), is_its);
                 let loaded = LoadedModel {
                     running,

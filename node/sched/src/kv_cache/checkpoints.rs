@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use pomona_common::Class;
+
 use super::eviction::Reclaim;
 use super::row::{Checkpoint, Rank, Row, serves};
 use super::{KvCache, MIN_BRANCH_TOKENS, MIN_STATE_TOKENS, Prompt};
@@ -20,20 +22,27 @@ const CHECKPOINT_BUDGET_DIVISOR: u64 = 4;
 /// Distance between periodic checkpoints, in tokens. Limits how much must be recomputed when a client edits an earlier
 /// message, or when eviction truncates the row.
 const CHECKPOINT_INTERVAL: u32 = 8192;
+/// A long user message gets a checkpoint this many tokens before its end: most questions about a document are shorter.
+const QUESTION_TOKENS: u32 = 256;
 /// Maximum length of a chat template's generation prompt, the tokens that open the assistant's reply. The next turn's
 /// prompt may not repeat these tokens.
 pub(super) const GENERATION_PROMPT_TOKENS: u32 = 16;
 
-/// A position at which a prefill chunk has to end, so that a checkpoint can be taken.
+/// A position at which a prefill chunk has to end, so that a checkpoint can be taken, or a waiting prompt can go on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub(crate) position: u32,
     rank: Rank,
+    takes_checkpoint: bool,
 }
 
 impl Cut {
     pub(crate) fn is_boundary(self) -> bool {
         self.rank == Rank::Boundary
+    }
+
+    pub(crate) fn is_branch(self) -> bool {
+        self.rank == Rank::Branch
     }
 
     fn least_position(self) -> u32 {
@@ -81,7 +90,7 @@ impl KvCache {
         &self,
         id: RowId,
         (prompt, longest): (u32, u32),
-        Prompt { boundaries, images, .. }: Prompt<'_>,
+        Prompt { boundaries, has_long_question, images, .. }: Prompt<'_>,
         branch: u32,
     ) -> Vec<Cut> {
         let row = &self.rows[&id];
@@ -90,13 +99,19 @@ impl KvCache {
         }
         let guessed = [prompt.saturating_sub(GENERATION_PROMPT_TOKENS)];
         let boundaries = if boundaries.is_empty() { &guessed } else { boundaries };
-        let cut = |rank| move |position| Cut { position: end_before(images, position), rank };
+        let cut = |rank| {
+            move |position| Cut { position: end_before(images, position), rank, takes_checkpoint: true }
+        };
         let periodic = (CHECKPOINT_INTERVAL..prompt.saturating_sub(CHECKPOINT_INTERVAL / 4))
             .step_by(CHECKPOINT_INTERVAL as usize);
+        let before_question =
+            boundaries.last().map(|end| end.saturating_sub(QUESTION_TOKENS)).filter(|position| {
+                has_long_question && row.class != Class::Batch && *position >= row.len() + QUESTION_TOKENS
+            });
         let wanted = boundaries.iter().copied().map(cut(Rank::Boundary));
         let wanted = wanted
             .chain((branch >= row.len() + MIN_BRANCH_TOKENS).then_some(branch).map(cut(Rank::Branch)))
-            .chain(periodic.map(cut(Rank::Periodic)));
+            .chain(periodic.chain(before_question).map(cut(Rank::Periodic)));
         let mut cuts: Vec<Cut> = Vec::new();
         for cut in wanted.filter(|cut| (row.len().max(cut.least_position())..prompt).contains(&cut.position))
         {
@@ -109,8 +124,22 @@ impl KvCache {
         cuts
     }
 
+    /// Whether other prompts can copy a prefix of the running row `id` only at a checkpoint.
+    pub(crate) fn needs_checkpoints(&self, id: RowId) -> bool {
+        let row = &self.rows[&id];
+        !row.cost.is_truncatable(row.slot.capacity)
+    }
+
+    /// The cut at which a waiting prompt copies its prefix from the running row `id`.
+    pub(crate) fn branch_cut(&self, id: RowId, position: u32) -> Cut {
+        Cut { position, rank: Rank::Branch, takes_checkpoint: self.needs_checkpoints(id) }
+    }
+
     /// Takes a planned checkpoint when the prefill has reached its position, if memory allows.
     pub(crate) fn save_checkpoint(&mut self, id: RowId, cut: Cut, now: Duration) {
+        if !cut.takes_checkpoint {
+            return;
+        }
         let bytes = self.rows[&id].cost.checkpoint(cut.position);
         loop {
             let row = &self.rows[&id];
@@ -133,7 +162,7 @@ impl KvCache {
             return;
         }
         if let Some(row) = self.rows.get_mut(&id) {
-            let Cut { position, rank } = cut;
+            let Cut { position, rank, .. } = cut;
             let id = self.pool.save_checkpoint(&row.model, row.slot, position, bytes);
             row.checkpoints.push(Checkpoint { id, position, rank });
         }

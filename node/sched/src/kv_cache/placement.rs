@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use pomona_common::{CacheScope, Class, ModelName};
+use pomona_common::{CacheScope, Class, ModelName, RequestId};
 
 use super::eviction::Reclaim;
 use super::row::{Row, common_prefix, serves};
@@ -34,6 +34,8 @@ pub(crate) struct Prompt<'a> {
     /// Token positions where the system prompt, the last user message and the last message end, in ascending order.
     /// Later prompts are expected to share these prefixes. Empty if the prompt is not a chat.
     pub(crate) boundaries: &'a [u32],
+    /// See [`pomona_common::Hints::has_long_question`].
+    pub(crate) has_long_question: bool,
     pub(crate) images: &'a [ImageSpan],
     /// Whether a cached prefix may be reused instead of being computed.
     pub(crate) reads_cache: bool,
@@ -60,6 +62,8 @@ impl Prompt<'_> {
             checkpoints: Vec::new(),
             class: Class::Interactive,
             is_editors: false,
+            request: None,
+            is_prewarm: false,
             is_chat: false,
             is_running: true,
             is_decoding: false,
@@ -87,6 +91,7 @@ impl Prompt<'_> {
 pub(crate) struct RowOwner {
     pub(crate) class: Class,
     pub(crate) is_editors: bool,
+    pub(crate) request: Option<RequestId>,
     /// Whether this is the sequence's first admission.
     pub(crate) is_new: bool,
     /// Lengths of the prefixes that this sequence has in common with sequences still waiting in the queue.
@@ -105,20 +110,20 @@ pub(crate) struct Placement {
 
 /// A prefix-cache hit: a KV row that shares leading tokens with a prompt.
 #[derive(Debug, Clone, Copy)]
-struct Hit {
-    row: RowId,
+pub(super) struct Hit {
+    pub(super) row: RowId,
     /// Length of the common prefix.
-    common: u32,
+    pub(super) common: u32,
     /// Number of tokens of the common prefix whose KV can be reused. May be less than `common`, for example when a
     /// model with recurrent states or sliding windows has to resume from an earlier checkpoint.
-    reusable: u32,
+    pub(super) reusable: u32,
     is_next_turn: bool,
 }
 
 impl KvCache {
     /// Matches a prompt against all KV rows with the same model and scope. The prompt's last token is never matched,
     /// since it must be computed to get logits.
-    fn hits(&self, prompt: Prompt<'_>) -> impl Iterator<Item = Hit> {
+    pub(super) fn hits(&self, prompt: Prompt<'_>) -> impl Iterator<Item = Hit> {
         let tokens = &prompt.tokens[..prompt.tokens.len().saturating_sub(1)];
         let is_peer = move |row: &Row| prompt.reads_cache && row.is_in_scope(prompt.model, prompt.scope);
         let rows = self.rows.iter().filter(move |(_, row)| is_peer(row));
@@ -201,17 +206,22 @@ impl KvCache {
                 self.new_row(prompt, size, hit.filter(is_large).map(|hit| hit.row), now)
             }
         };
+        let row = self.assign(id, prompt, owner);
+        row.was_continued = hit.is_some_and(|hit| hit.is_next_turn);
+        Placement { row: id, cached: row.len(), branch }
+    }
+
+    /// Describes the sequence that has just got row `id`.
+    pub(super) fn assign(&mut self, id: RowId, prompt: Prompt<'_>, owner: &RowOwner) -> &mut Row {
         let Some(row) = self.rows.get_mut(&id) else {
             unreachable!("running rows are not evicted");
         };
         (row.question_end, row.last_message_end) = prompt.message_ends();
-        row.was_continued = hit.is_some_and(|hit| hit.is_next_turn);
-        row.is_superseded = false;
-        (row.class, row.is_editors) = (owner.class, owner.is_editors);
+        (row.class, row.is_editors, row.request) = (owner.class, owner.is_editors, owner.request);
         row.is_chat = !prompt.boundaries.is_empty();
-        row.is_decoding = false;
+        (row.is_superseded, row.is_prewarm, row.is_decoding) = (false, false, false);
         row.rank_checkpoints(prompt.boundaries);
-        Placement { row: id, cached: row.len(), branch }
+        row
     }
 
     /// Allocates an empty KV row for one stage of a pipeline-parallel model, sized for that stage's layers only.
@@ -246,7 +256,7 @@ impl KvCache {
             || left_to_source < worth_keeping + row.cost.checkpoint(hit.reusable)
     }
 
-    fn take_over(&mut self, hit: Hit, size: RowSize, now: Duration) -> RowId {
+    pub(super) fn take_over(&mut self, hit: Hit, size: RowSize, now: Duration) -> RowId {
         self.rewind(hit.row, hit.reusable);
         self.rows.entry(hit.row).and_modify(|row| row.is_running = true);
         let had = self.size_of(hit.row);
@@ -265,7 +275,13 @@ impl KvCache {
 
     /// Allocates a new KV row, and fills it with the longest prefix that is still cached after the allocation. `source`
     /// is the cached row that the caller expects to copy from, so it is evicted last.
-    fn new_row(&mut self, prompt: Prompt<'_>, size: RowSize, source: Option<RowId>, now: Duration) -> RowId {
+    pub(super) fn new_row(
+        &mut self,
+        prompt: Prompt<'_>,
+        size: RowSize,
+        source: Option<RowId>,
+        now: Duration,
+    ) -> RowId {
         self.last_row += 1;
         let id = self.last_row;
         let slot = self.allocate(prompt.model, id, size, source, now);

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use pomona_common::{CacheScope, Class, ModelName};
+use pomona_common::{CacheScope, Class, ModelName, RequestId};
 
 use super::{MAX_SHARED_CAPACITY, RowSize};
 use crate::kv_pool::{CheckpointId, KvSlot, SlabId};
@@ -15,7 +15,7 @@ use crate::row_cost::RowCost;
 /// The reason why a checkpoint was taken. Checkpoints of a lower rank are dropped first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
-    /// Taken at a fixed token interval, or at the end of a chat message in an earlier turn.
+    /// Taken at a fixed token interval, near the end of a long question, or at the end of a message in an earlier turn.
     Periodic,
     /// Taken at the end of a prefix that another conversation shares.
     Branch,
@@ -38,7 +38,7 @@ const MAX_PADDING: u32 = 64;
 /// Time for which a cached row stays unexpired after its last use, if the row is long or its conversation has had a
 /// follow-up turn. This keeps an editor's code completions, which arrive every second, from evicting a conversation
 /// while the user reads the answer.
-const CONVERSATION_LIFETIME: Duration = Duration::from_secs(600);
+pub(crate) const CONVERSATION_LIFETIME: Duration = Duration::from_secs(600);
 /// Time after its last use for which a cached chat is protected from eviction by batch sequences beyond
 /// `GUARANTEED_BATCH_SLOTS`. A long chat that is not on disk stays protected afterwards. Without a time limit, the
 /// day's chats would hold the memory all night and keep batch jobs from running more sequences.
@@ -61,6 +61,10 @@ pub(super) struct Row {
     /// Priority class of the sequence that uses this row, or that used it last.
     pub(super) class: Class,
     pub(super) is_editors: bool,
+    /// The client's request of that sequence.
+    pub(super) request: Option<RequestId>,
+    /// Whether that sequence is a prewarming, for which nothing is evicted.
+    pub(super) is_prewarm: bool,
     /// Whether the row's prompt consists of chat messages.
     pub(super) is_chat: bool,
     pub(super) is_running: bool,
@@ -169,7 +173,7 @@ impl Row {
     }
 }
 
-pub(super) fn serves(checkpoint: u32, position: u32) -> bool {
+pub(crate) fn serves(checkpoint: u32, position: u32) -> bool {
     (checkpoint..=checkpoint + MIN_CHECKPOINT_DISTANCE).contains(&position)
 }
 

@@ -18,11 +18,13 @@ use super::row::{Row, common_prefix};
 use super::{KvCache, Prompt};
 use crate::kv_pool::RowId;
 
-/// The cached rows that batch sequences must not evict.
+/// The cached rows that a sequence must not evict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Spared {
     InUse,
     Protected,
+    /// Users' rows that have not expired, which the surplus sequences of other classes spare.
+    Warm,
 }
 
 impl Spared {
@@ -35,6 +37,7 @@ impl Spared {
         match self {
             Self::InUse => row.is_in_use(now),
             Self::Protected => row.is_protected(now),
+            Self::Warm => row.class != Class::Batch && !row.is_running && row.expiry() > now,
         }
     }
 }
@@ -64,6 +67,10 @@ impl KvCache {
         self.rows.values().any(|row| row.is_in_use(now) || (row.is_running && row.class != Class::Batch))
     }
 
+    pub(crate) fn has_cached(&self, spared: Spared, now: Duration) -> bool {
+        self.rows.values().any(|row| spared.includes(row, now))
+    }
+
     /// Whether batch work may allocate `bytes` without evicting a `spared` row. In the guaranteed slots of a machine
     /// without users, only the budget limits a job.
     pub(crate) fn fits_beside(&self, spared: Spared, bytes: u64, now: Duration) -> bool {
@@ -86,10 +93,13 @@ impl KvCache {
     }
 
     /// Whether the running row `id` may allocate `bytes` for an optional copy or checkpoint. Returns `false` only for a
-    /// batch row whose allocation would evict a spared row.
+    /// batch row whose allocation would evict a spared row, and for a prewarming that would evict anything.
     pub(super) fn may_take(&self, id: RowId, bytes: u64, now: Duration) -> bool {
-        self.rows[&id].class != Class::Batch
-            || self.fits_beside(Spared::beside(self.running_batch_rows()), bytes, now)
+        let row = &self.rows[&id];
+        if row.is_prewarm {
+            return self.allocated() + bytes <= self.budget;
+        }
+        row.class != Class::Batch || self.fits_beside(Spared::beside(self.running_batch_rows()), bytes, now)
     }
 
     /// Total bytes of the rows that pass the `counts` filter, including their checkpoints.

@@ -9,7 +9,8 @@
 //! if both fit in memory together. The blocked sequence is therefore admitted at the latest when the sequences that
 //! were running before it have ended.
 //!
-//! The batch class yields slots and memory to the other classes; see `batch_room.rs`.
+//! The batch class yields slots and memory to the other classes (`batch_room.rs`), and a list's further answers to other
+//! requests (`surplus.rs`).
 
 use std::time::Duration;
 
@@ -18,11 +19,9 @@ use pomona_common::{Class, ModelName};
 use crate::caching::FollowUp;
 use crate::kv_cache::{MIN_PREFIX_TOKENS, Placement, RowOwner, RowSize};
 use crate::scheduler::Scheduler;
-use crate::scheduler::batch_room;
-use crate::scheduler::prefixes::{shared_with_waiting, waits_for_prefix};
-use crate::scheduler::sharing;
 use crate::scheduler::slots::{self, SlotClass};
-use crate::sequence::{Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
+use crate::scheduler::{batch_room, prefixes, sharing, surplus};
+use crate::sequence::{AwaitedPrefix, Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
 /// Queue timeout of a long prompt that waits for KV memory. A running generation can hold that memory for many minutes.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
@@ -57,6 +56,13 @@ struct Entry {
     victims: Vec<SequenceId>,
 }
 
+/// The running surplus answers that give way to a sequence.
+struct Yielding {
+    /// The answer whose slot the sequence takes, because its class has no further one.
+    replaced: Option<SequenceId>,
+    others: Vec<SequenceId>,
+}
+
 /// What admission does with a waiting sequence.
 enum Verdict {
     Enters(Entry),
@@ -64,17 +70,20 @@ enum Verdict {
         size: RowSize,
         awaits_saves: bool,
     },
-    /// The sequence stays queued, and the next one is tried.
-    Skipped {
+    /// If the sequence was waiting for memory before, it keeps its reservation.
+    WaitsForPrefix {
+        prefix: AwaitedPrefix,
         keeps_reservation: bool,
     },
+    /// The sequence stays queued, and the next one is tried.
+    Skipped,
     /// No slot is left for this kind of request. Other kinds may still be admitted.
     NoSlotFor(SlotClass),
     NoSlot,
 }
 
 pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> {
-    let mut admitted = Vec::new();
+    let mut admitted = Vec::from_iter(scheduler.admit_prewarm(now));
     // The first sequence that waits for memory.
     let mut blocked = None;
     scheduler.saves.set_awaited(false, now);
@@ -84,7 +93,7 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
         }
         let before = admitted.len();
         // Admissions and preemptions change the queue, so iterate over a copy.
-        let mut queue = slots::queue(scheduler, class);
+        let mut queue = surplus::queue(scheduler, class);
         let was_idle = scheduler.sequence_counts(Some(class), None).running == 0;
         let mut closed = Vec::new();
         let mut next = 0;
@@ -121,9 +130,11 @@ pub(crate) fn admit(scheduler: &mut Scheduler, now: Duration) -> Vec<Admission> 
                     wait_for_memory(scheduler, id, size, now);
                     blocked.get_or_insert(id);
                 }
-                Verdict::Skipped { keeps_reservation } => {
-                    blocked = blocked.or(keeps_reservation.then_some(id))
+                Verdict::WaitsForPrefix { prefix, keeps_reservation } => {
+                    prefixes::await_prefix(scheduler, id, prefix, now);
+                    blocked = blocked.or(keeps_reservation.then_some(id));
                 }
+                Verdict::Skipped => {}
                 Verdict::NoSlotFor(slot_class) => closed.push(slot_class),
                 Verdict::NoSlot => return admitted,
             }
@@ -179,7 +190,7 @@ pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<Sequ
             continue;
         }
         let mut closed = Vec::new();
-        let queue = slots::queue(scheduler, class);
+        let queue = surplus::queue(scheduler, class);
         for (at, &id) in queue.iter().enumerate() {
             if closed.contains(&SlotClass::of_sequence(&scheduler.sequences[&id])) {
                 continue;
@@ -189,9 +200,10 @@ pub(super) fn first_to_enter(scheduler: &Scheduler, reserve: u64) -> Option<Sequ
                     return Some(fairest(scheduler, first, &queue[at + 1..], blocked, reserve).id);
                 }
                 Verdict::WaitsForMemory { .. } => blocked = blocked.or(Some(id)),
-                Verdict::Skipped { keeps_reservation } => {
+                Verdict::WaitsForPrefix { keeps_reservation, .. } => {
                     blocked = blocked.or(keeps_reservation.then_some(id))
                 }
+                Verdict::Skipped => {}
                 Verdict::NoSlotFor(slot_class) => closed.push(slot_class),
                 Verdict::NoSlot => return None,
             }
@@ -209,20 +221,25 @@ fn is_open(scheduler: &Scheduler, class: Class, now: Duration) -> bool {
 fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, reserve: u64) -> Verdict {
     let sequence = &scheduler.sequences[&id];
     let (class, slot_class) = (sequence.class, SlotClass::of_sequence(sequence));
-    if slots::left_in_class(scheduler, slot_class) == 0 {
+    let is_surplus = surplus::is_surplus_answer(scheduler, id, sequence.claim);
+    let mut others = if is_surplus { Vec::new() } else { surplus::running_answers(scheduler, class) };
+    let is_full = slots::left_in_class(scheduler, slot_class) == 0;
+    if is_full && others.is_empty() {
         return Verdict::NoSlotFor(slot_class);
     }
-    if class == Class::Batch && waits_for_prefix(scheduler, id) {
-        // This sequence waits for another one to prefill their common prefix. If it was waiting for memory before, it
-        // keeps its reservation.
-        let keeps_reservation = sequence.is_blocked;
-        return Verdict::Skipped { keeps_reservation };
+    if let Some(prefix) = prefixes::worth_awaiting(scheduler, id) {
+        return Verdict::WaitsForPrefix { prefix, keeps_reservation: sequence.is_blocked };
     }
     let Some(size) = row_size(scheduler, id, reserve) else {
-        return Verdict::Skipped { keeps_reservation: false };
+        return Verdict::Skipped;
     };
-    if class == Class::Batch && !batch_room::may_enter(scheduler, size) {
+    let is_full = is_full || (class == Class::Batch && !batch_room::may_enter(scheduler, size));
+    let yielding = Yielding { replaced: others.pop_if(|_| is_full), others };
+    if is_full && yielding.replaced.is_none() {
         return Verdict::NoSlotFor(slot_class);
+    }
+    if class != Class::Batch && yielding.replaced.is_none() && surplus::would_evict(scheduler, id, size) {
+        return Verdict::Skipped;
     }
     // A sequence may overtake the blocked sequence only if both fit in KV memory together.
     if blocked.is_some_and(|head| !fits_beside(scheduler, head, size, reserve)) {
@@ -231,7 +248,7 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     if scheduler.waits_for_saves(id, size) {
         return Verdict::WaitsForMemory { size, awaits_saves: true };
     }
-    match find_room(scheduler, sequence, size, reserve) {
+    match find_room(scheduler, (sequence, size), reserve, yielding) {
         Ok(victims) => Verdict::Enters(Entry { id, size, victims }),
         Err(Shortage::Memory) => Verdict::WaitsForMemory { size, awaits_saves: false },
         Err(Shortage::Slot) if slot_class == SlotClass::Unmarked => Verdict::NoSlotFor(slot_class),
@@ -327,18 +344,20 @@ fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now
     }
 }
 
-/// Selects the batch sequences to preempt so that `sequence` gets a slot and a KV row of `size`. Preempted sequences
+/// Selects the batch sequences and surplus answers to preempt so that `sequence` gets a slot and a KV row of `size`. Preempted sequences
 /// keep their generated tokens, and their KV stays cached as far as memory allows.
 fn find_room(
     scheduler: &Scheduler,
-    sequence: &Sequence,
-    size: RowSize,
+    (sequence, size): (&Sequence, RowSize),
     reserve: u64,
+    Yielding { replaced, mut others }: Yielding,
 ) -> Result<Vec<SequenceId>, Shortage> {
     let (class, slot_class) = (sequence.class, SlotClass::of_sequence(sequence));
     let reserve = reserve.max(promised_reserve(scheduler, class));
     let mut candidates = preemption_order(scheduler, class);
     let mut victims = batch_room::take_victims(scheduler, sequence, size, &mut candidates);
+    victims.extend(replaced);
+    surplus::take_victims(scheduler, (sequence, size), &mut others, &mut victims);
     let editors_row = row_reserved_for_editor(scheduler, sequence, size);
     // Add one victim per round, until both a slot and the memory are free.
     loop {
@@ -351,7 +370,7 @@ fn find_room(
         } else {
             break;
         };
-        victims.push(candidates.pop().ok_or(shortage)?);
+        victims.push(candidates.pop().or_else(|| others.pop()).ok_or(shortage)?);
     }
     Ok(victims)
 }
@@ -421,7 +440,7 @@ fn enter(
     blocked: Option<SequenceId>,
     now: Duration,
 ) -> Option<Admission> {
-    let shared_with_waiting = shared_with_waiting(scheduler, id);
+    let shared_with_waiting = prefixes::shared_with_waiting(scheduler, id);
     let sequence = scheduler.sequences.get_mut(&id)?;
     let class = sequence.class;
     let cache = &mut scheduler.cache;
@@ -429,23 +448,44 @@ fn enter(
     scheduler.turnover[class].left(now);
     let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
     let is_first = sequence.admitted == 0;
-    let owner = RowOwner { class, is_editors: sequence.is_editors(), is_new: is_first, shared_with_waiting };
-    let Placement { row, cached, branch } = match sequence.stage {
+    let owner = RowOwner {
+        class,
+        is_editors: sequence.is_editors(),
+        request: sequence.claim.request,
+        is_new: is_first,
+        shared_with_waiting,
+    };
+    let placement = match sequence.stage {
         Some(stage) => cache.place_stage(prompt, stage.cost, size, now),
         None => cache.place(prompt, size, &owner, now),
     };
     if is_first {
         sequence.keeps_row = match sequence.caching.follow_up {
             // Batch requests are rarely continued, so cache their KV only if they share a prefix with another prompt.
-            FollowUp::Possible => class != Class::Batch || cached.max(branch) >= MIN_PREFIX_TOKENS,
-            FollowUp::Certain => true,
+            FollowUp::Possible => {
+                class != Class::Batch || placement.cached.max(placement.branch) >= MIN_PREFIX_TOKENS
+            }
+            FollowUp::Certain | FollowUp::Expected => true,
             FollowUp::Never => false,
         };
     }
+    sequence.overtook = blocked.or(sequence.overtook);
+    begin_prefill(scheduler, id, placement, now)
+}
+
+/// Lets a sequence run in the KV row that it was given.
+pub(super) fn begin_prefill(
+    scheduler: &mut Scheduler,
+    id: SequenceId,
+    Placement { row, cached, branch }: Placement,
+    now: Duration,
+) -> Option<Admission> {
+    let (sequence, cache) = (scheduler.sequences.get_mut(&id)?, &scheduler.cache);
+    let prompt = sequence.caching.prompt(&sequence.model, &sequence.tokens);
     let lengths = (sequence.known(), sequence.known() + sequence.left);
     // Each recurrent-state checkpoint forces a prefill chunk to end there, so plan checkpoints only if the KV may be
     // reused.
-    let needs_checkpoints = sequence.stage.is_none() && (sequence.keeps_row || size.is_own);
+    let needs_checkpoints = sequence.stage.is_none() && (sequence.keeps_row || cache.size_of(row).is_own);
     sequence.cuts =
         if needs_checkpoints { cache.plan_cuts(row, lengths, prompt, branch) } else { Vec::new() };
     scheduler.admissions += 1;
@@ -455,7 +495,7 @@ fn enter(
     sequence.has_yielded_memory = false;
     sequence.ready_images = 0;
     sequence.promised_reserve = std::mem::take(&mut sequence.reserve);
-    sequence.overtook = blocked.or(sequence.overtook);
+    sequence.awaited = None;
     sequence.phase = Phase::Prefill { done: cached };
     let waited = now.saturating_sub(sequence.queued);
     Some(Admission { id, cached, waited })

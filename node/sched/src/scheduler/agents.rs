@@ -31,6 +31,15 @@ impl Scheduler {
             && interactive().all(|sequence| sequence.is_unmarked && can_wait(sequence))
     }
 
+    /// Whether a pace limits a sequence's share of the time.
+    pub(super) fn is_paced(&self, sequence: &Sequence) -> bool {
+        match sequence.class {
+            Class::Interactive => sequence.is_unmarked && self.agent_pace.is_throttled(),
+            Class::Background => false,
+            Class::Batch => self.pace.is_throttled(),
+        }
+    }
+
     /// End of the agents' current throttling pause, if any.
     pub(super) fn agent_rest(&self, now: Duration) -> Option<Duration> {
         self.agent_pace.rest(now).filter(|_| self.paces_agents())

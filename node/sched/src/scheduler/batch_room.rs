@@ -54,12 +54,12 @@ pub(super) fn take_victims(
         && shortfall(candidates.len()) > freed
         && let Some(victim) = candidates.pop()
     {
-        freed += scheduler.sequences[&victim].row.map_or(0, |row| scheduler.cache.size_of(row).bytes);
+        freed += scheduler.row_bytes(victim);
         victims.push(victim);
     }
     victims
 }
 
-fn checkpoint_bytes(scheduler: &Scheduler, sequence: &Sequence) -> u64 {
+pub(super) fn checkpoint_bytes(scheduler: &Scheduler, sequence: &Sequence) -> u64 {
     CHECKPOINTS_OF_TURN * scheduler.cache.cost(&sequence.model).checkpoint(sequence.known())
 }

@@ -132,10 +132,7 @@ fn prompts(
         }
     }
     if step.tier.has_long_prompts() {
-        // Shortest remaining prompt first. To prevent starvation, subtract the tokens that other prompts have prefilled
-        // while this one waited (`passed`).
-        prefilling
-            .sort_by_key(|(_, sequence, done)| (sequence.known() - done).saturating_sub(sequence.passed));
+        prefilling.sort_by_key(|(_, sequence, done)| sequence.prompt_rank(*done));
     }
     if step.tier == Tier::Stage {
         // In pipeline-parallel prefill, each stage runs its own range of layers, so a step can hold only one stage.

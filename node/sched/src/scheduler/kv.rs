@@ -84,13 +84,18 @@ impl Scheduler {
         Some(self.cache.slot(self.sequences.get(&id)?.row?))
     }
 
+    /// Bytes of a running sequence's KV row.
+    pub(super) fn row_bytes(&self, id: SequenceId) -> u64 {
+        self.sequences[&id].row.map_or(0, |row| self.cache.size_of(row).bytes)
+    }
+
     /// Total bytes of allocated KV, running or cached, including recurrent-state checkpoints.
     pub fn kv_allocated(&self) -> u64 {
         self.cache.allocated()
     }
 
-    /// Bytes of the KV of running sequences. All other allocated KV can be evicted.
+    /// Bytes of the KV of running sequences, apart from a prewarming. All other allocated KV can be evicted.
     pub fn kv_running(&self) -> u64 {
-        self.cache.running_bytes()
+        if self.running_prewarm().is_some() { 0 } else { self.cache.running_bytes() }
     }
 }

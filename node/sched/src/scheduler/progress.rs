@@ -1,11 +1,12 @@
 //! Estimates a prefill's progress, its remaining time, and its total time at the best speed measured on this machine.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use pomona_common::GenerationEvent;
 use pomona_common::protocol::prefill::PrefillProgress;
+use pomona_common::{GenerationEvent, ModelName};
 
-use super::Scheduler;
+use super::{Scheduler, prefixes};
 use crate::sequence::{Phase, SequenceId};
 
 /// Measurements of a running prefill that the engine supplies, because the scheduler does not track them.
@@ -20,6 +21,16 @@ pub struct PrefillSoFar {
 }
 
 impl Scheduler {
+    /// Builds the progress event of a sequence that waits for a prefix. Its source's work counts as its own, so that its
+    /// first token does not look late.
+    pub fn awaited_prefill_event(&self, id: SequenceId, now: Duration) -> Option<GenerationEvent> {
+        let sequence = self.sequences.get(&id)?;
+        let prefix = prefixes::awaited(self, sequence)?;
+        let position = self.sequences[&prefix.source].prefilled()?;
+        let elapsed = now.saturating_sub(sequence.arrived);
+        self.event_at(&sequence.model, prefix.start..sequence.prompt_len, position, elapsed, now)
+    }
+
     /// Builds the progress event for a sequence's prefill. `None` while the sequence is queued, or while its KV is
     /// being loaded from disk or from another node.
     pub fn prefill_event(
@@ -29,7 +40,6 @@ impl Scheduler {
         now: Duration,
     ) -> Option<GenerationEvent> {
         let sequence = self.sequences.get(&id).filter(|sequence| !sequence.is_restoring)?;
-        let chunks = self.chunks.get(&sequence.model)?;
         let end = sequence.prompt_len;
         let start = so_far.cached.min(end);
 
@@ -41,10 +51,22 @@ impl Scheduler {
             Phase::Decode => end,
         };
 
+        self.event_at(&sequence.model, start..end, position, so_far.elapsed, now)
+    }
+
+    fn event_at(
+        &self,
+        model: &ModelName,
+        Range { start, end }: Range<u32>,
+        position: u32,
+        elapsed: Duration,
+        now: Duration,
+    ) -> Option<GenerationEvent> {
+        let chunks = self.chunks.get(model)?;
         // Extrapolate from this prefill's own elapsed time, which already reflects throttling and competing requests,
         // and is available without an earlier speed measurement.
         let work = |from: u32, to: u32| f64::from(to - from) * chunks.cost.relative(from.midpoint(to));
-        let left_s = so_far.elapsed.as_secs_f64() * work(position, end) / work(start, position);
+        let left_s = elapsed.as_secs_f64() * work(position, end) / work(start, position);
         let best_s = chunks.meter.best_prefill_s(now).map(|seconds| seconds * work(start, end));
         let milliseconds = |seconds: f64| (seconds * 1e3).round() as u32;
         let left_ms = (position > start).then(|| milliseconds(left_s));
@@ -55,7 +77,7 @@ impl Scheduler {
 
 #[cfg(test)]
 mod tests {
-    use pomona_common::{Class, EngineKnobs, ModelName};
+    use pomona_common::{Class, EngineKnobs};
 
     use super::*;
     use crate::{Caching, Decision, NewSequence, PrefillCost, Step};

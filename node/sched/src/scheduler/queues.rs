@@ -6,7 +6,7 @@ use pomona_common::Class;
 use pomona_common::limits::{self, QueueBound};
 
 use super::slots::{self, SlotClass};
-use super::{Scheduler, sharing};
+use super::{Scheduler, prefixes, sharing, surplus};
 use crate::sequence::{NewSequence, Sequence, SequenceId};
 
 /// For this long after an editor request, the scheduler expects another one. Long enough to span a pause in typing.
@@ -41,6 +41,11 @@ impl Scheduler {
         if tokens >= context {
             return Err(Refusal::ContextExceeded { tokens, context });
         }
+        if new.caching.is_prewarm() {
+            self.add_prewarm(new, context, now);
+            return Ok(());
+        }
+        self.suspend_prewarm();
         let longest_wait = self.make_room(&new, now)?;
         // A batch request with a cached prompt gets a head start in the queue.
         let cached = self.cache.expect(new.caching.prompt(&new.model, &new.tokens), now);
@@ -67,10 +72,16 @@ impl Scheduler {
         // Count only sequences that are at least as urgent as the new one. Less urgent classes may be paused for a long
         // time, and their backlog must not cause a rejection.
         let slot_class = SlotClass::of(new.class, new.is_unmarked, &new.caching);
-        let ahead = self.waiting.up_to(new.class).iter().flatten();
-        let waiting = ahead
-            .filter(|(_, id)| slot_class != SlotClass::Editor || self.sequences[id].is_editors())
-            .count();
+        let is_surplus = surplus::is_surplus_answer(self, new.id, new.claim);
+        let is_ahead = |id: SequenceId| {
+            let other = &self.sequences[&id];
+            // A follower has a free slot of its own class.
+            let has_slot = other.class != new.class && prefixes::awaited(self, other).is_some();
+            (slot_class != SlotClass::Editor || other.is_editors())
+                && (is_surplus || !surplus::is_surplus_answer(self, id, other.claim))
+                && !has_slot
+        };
+        let waiting = self.waiting.up_to(new.class).iter().flatten().filter(|(_, id)| is_ahead(*id)).count();
         // A sequence that failed over from another node was already accepted there, so it gets the largest queue
         // capacity and the longest timeout.
         let queue = if new.begun {
@@ -79,11 +90,14 @@ impl Scheduler {
             self.queues[new.class]
         };
         // Sequences that will find a free slot do not count against the queue's capacity.
-        let slots = slots::slots_left(self, slot_class) as usize;
+        let yielding = if is_surplus { 0 } else { surplus::running_answers(self, new.class).len() };
+        let slots = slots::slots_left(self, slot_class) as usize + yielding;
         if waiting >= queue.capacity + slots {
-            let displaced = sharing::displaced_by(self, new).ok_or_else(|| Refusal::QueueFull {
-                capacity: queue.capacity,
-                retry_after_s: self.turnover[new.class].seconds_for(1, now),
+            let displaced = sharing::displaced_by(self, new).filter(|_| !is_surplus).ok_or_else(|| {
+                Refusal::QueueFull {
+                    capacity: queue.capacity,
+                    retry_after_s: self.turnover[new.class].seconds_for(1, now),
+                }
             })?;
             self.waiting[new.class].retain(|(_, id)| *id != displaced);
             self.displaced.push(displaced);
@@ -91,10 +105,12 @@ impl Scheduler {
         Ok(queue.wait)
     }
 
-    /// Ends the sequences that were dropped from a full queue to make room for another client. Returns their ids.
+    /// Ends the sequences that were dropped from a full queue to make room for another client, and the prewarmings that are
+    /// of no use. Returns their ids.
     pub fn take_displaced(&mut self) -> Vec<SequenceId> {
         let mut displaced = std::mem::take(&mut self.displaced);
         displaced.retain(|id| self.sequences.contains_key(id));
+        displaced.append(&mut self.dropped_prewarms);
         for id in &displaced {
             self.end(*id);
         }
@@ -110,8 +126,10 @@ impl Scheduler {
     /// Ends the waiting sequences whose queue timeout has passed. Returns their ids.
     pub fn expire(&mut self, now: Duration) -> Vec<SequenceId> {
         let waiting = self.waiting.iter().flatten().map(|(_, id)| *id);
+        let prewarms = self.prewarms.iter().filter(|(_, sequence)| now > sequence.expires);
         let expired: Vec<SequenceId> = waiting
             .filter(|id| self.sequences.get(id).is_some_and(|sequence| now > sequence.expires))
+            .chain(prewarms.map(|(id, _)| *id))
             .collect();
         for id in &expired {
             self.end(*id);

@@ -6,14 +6,12 @@ use std::time::Duration;
 use pomona_common::{Class, ModelName};
 
 use super::Scheduler;
-use crate::draft_depth::{DepthChooser, DraftDepth, Drafts, Load, MAX_DRAFTER_SEQUENCES, Plan, Source};
+use crate::draft_depth::{DepthChooser, DraftDepth, Drafts, Load, MAX_DRAFTING_SEQUENCES, Plan, Source};
 use crate::lookup::Lookup;
 use crate::sequence::{Phase, Sequence, SequenceId};
 use crate::step::{RowWork, Step};
 use crate::tier::Tier;
 
-/// Maximum number of running sequences for speculative decoding. Larger batches already use the device well.
-const MAX_DRAFTING_SEQUENCES: usize = 4;
 /// Maximum draft length while the step could delay other sequences, or an expected request from a code editor.
 const SHARED_DEPTH: u32 = 3;
 
@@ -40,10 +38,10 @@ impl Scheduler {
         }
     }
 
-    /// Sets whether the engine has a drafter for a model: an MTP head or a draft model.
-    pub fn set_drafter(&mut self, model: &ModelName, has_drafter: bool) {
+    /// Sets for how many running sequences a model's MTP head or draft model can draft; 0 without one.
+    pub fn set_drafter(&mut self, model: &ModelName, sequences: usize) {
         if let Some(chooser) = self.depths.get_mut(model) {
-            chooser.has_drafter = has_drafter;
+            chooser.drafter_sequences = sequences;
         }
     }
 
@@ -200,7 +198,7 @@ impl Scheduler {
     /// `None` if speculation does not pay off.
     fn plan_drafts(&self, step: &Step) -> Option<Plan> {
         let chooser = self.depths.get(&step.model)?;
-        let has_drafter = chooser.has_drafter && self.count_running(step) <= MAX_DRAFTER_SEQUENCES;
+        let has_drafter = self.count_running(step) <= chooser.drafter_sequences;
         if let DraftDepth::Fixed(depth) = chooser.depth {
             return self.fixed_plan(step, depth, has_drafter);
         }

@@ -23,12 +23,6 @@ fn submit_lines(world: &mut World, count: u32, fixed: u32, max_new: u32) {
     }
 }
 
-fn finish_all(world: &mut World) {
-    while let Some(id) = world.running.keys().next() {
-        world.finish(*id);
-    }
-}
-
 fn run_steps(world: &mut World, count: u32) -> Vec<Step> {
     let step = |_| {
         world.step(false);
@@ -55,11 +49,11 @@ fn fixed_text_is_prefilled_once_also_when_it_is_short() {
         for fixed in [32, 60, 200, 300, 3000] {
             let mut world = world_for(cost, ROOMY_CONTEXT);
             submit_lines(&mut world, 48, fixed, 3);
-            finish_all(&mut world);
+            world.finish_all();
             // The job goes on after a pause, with nothing left running.
             world.now += Duration::from_secs(60);
             submit_lines(&mut world, 5, fixed, 3);
-            finish_all(&mut world);
+            world.finish_all();
 
             let once = u64::from(fixed + 53 * OWN_TOKENS);
             assert!(world.prefilled <= once, "{cost:?}, {fixed}: {} of {once}", world.prefilled);
@@ -72,7 +66,7 @@ fn lines_that_come_one_by_one_find_their_fixed_text_from_the_third_on() {
     let mut world = world_for(RECURRENT, ROOMY_CONTEXT);
     for _ in 0..8 {
         submit_lines(&mut world, 1, 100, 3);
-        finish_all(&mut world);
+        world.finish_all();
     }
 
     let cached: Vec<_> = world.cached.values().map(|tokens| *tokens >= 100).collect();
@@ -83,7 +77,7 @@ fn lines_that_come_one_by_one_find_their_fixed_text_from_the_third_on() {
 fn lines_without_fixed_text_leave_nothing_in_the_cache() {
     let mut world = world_for(RECURRENT, ROOMY_CONTEXT);
     submit_lines(&mut world, 48, 10, 3);
-    finish_all(&mut world);
+    world.finish_all();
 
     assert_eq!(world.scheduler.kv_allocated(), 0);
 }

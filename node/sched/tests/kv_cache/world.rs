@@ -54,8 +54,18 @@ impl World {
         boundaries: &[u32],
         max_new: u32,
     ) -> Result<SequenceId, Refusal> {
+        self.submit_with(class, tokens, max_new, |new| new.caching.boundaries = boundaries.to_vec())
+    }
+
+    pub(crate) fn submit_with(
+        &mut self,
+        class: Class,
+        tokens: &[u32],
+        max_new: u32,
+        change: impl FnOnce(&mut NewSequence),
+    ) -> Result<SequenceId, Refusal> {
         self.last_id += 1;
-        let new = NewSequence {
+        let mut new = NewSequence {
             id: self.last_id,
             model: self.model.clone(),
             class,
@@ -64,8 +74,9 @@ impl World {
             is_unmarked: self.is_unmarked,
             begun: false,
             claim: Default::default(),
-            caching: Caching { boundaries: boundaries.to_vec(), ..Caching::default() },
+            caching: Caching::default(),
         };
+        change(&mut new);
         self.scheduler.submit(new, self.now)?;
         self.running.insert(self.last_id, tokens.to_vec());
         Ok(self.last_id)
@@ -81,6 +92,9 @@ impl World {
         self.now += Duration::from_millis(60);
         for admission in self.scheduler.admit(self.now) {
             self.cached.entry(admission.id).or_insert(admission.cached);
+        }
+        for id in self.scheduler.take_displaced() {
+            self.running.remove(&id);
         }
         for (_, op) in self.scheduler.kv_ops() {
             self.memory.apply(op);
@@ -120,6 +134,20 @@ impl World {
             self.step(false);
         }
         panic!("sequence {id} does not end");
+    }
+
+    pub(crate) fn finish_all(&mut self) {
+        while let Some(id) = self.running.keys().next() {
+            self.finish(*id);
+        }
+    }
+
+    pub(crate) fn run(&mut self, steps: u32) {
+        (0..steps).for_each(|_| self.step(false));
+    }
+
+    pub(crate) fn running_in(&self, class: Class) -> u32 {
+        self.scheduler.sequence_counts(Some(class), None).running
     }
 
     /// Answers an interactive prompt, and returns its cached tokens.

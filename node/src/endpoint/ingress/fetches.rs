@@ -49,7 +49,7 @@ impl Ingress {
     }
 
     /// The connected coordinators by number, nearest first. Waits for one that may only have stalled.
-    async fn nearest_coordinators(&self) -> Vec<(u64, Session)> {
+    pub(super) async fn nearest_coordinators(&self) -> Vec<(u64, Session)> {
         self.coordinators.await_stalled().await;
 
         let attempts = self.attempts(Class::Interactive, LocalModel::Absent, &[]);

@@ -143,6 +143,7 @@ impl Actor {
         self.status.on_engine_exit();
         self.diagnosis.on_engine_exit();
         self.models.on_engine_exit();
+        self.prewarms.on_engine_exit();
         self.sequences.fail_where(|request| kill_blame.failure_of(request, &limits));
         self.sequences.on_engine_exit(exit.was_closed, loss.as_ref(), &limits);
         self.publish();
@@ -215,6 +216,9 @@ impl Actor {
     fn on_sequence_event(&mut self, sequence: u64, mut event: GenerationEvent) {
         if self.health.is_canary(sequence) {
             self.health.on_canary_event(&event, &mut self.engine, &self.models);
+            return;
+        }
+        if self.prewarms.on_event(sequence, &event) {
             return;
         }
         self.note_outcome(sequence, &event);

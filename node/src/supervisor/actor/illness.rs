@@ -23,7 +23,7 @@ impl Actor {
     /// Runs once a second. A silent engine sends no report that would publish the view.
     pub(super) fn review_illness(&mut self) {
         let is_laptop = self.idle_policy.is_laptop(&self.shared.machine);
-        let is_paced = self.settings.is_paced(self.status.is_running_batch());
+        let is_paced = self.settings.is_paced(self.is_running_paced_work());
         if is_paced || (is_laptop && self.shared.machine.is_strained()) {
             self.diagnosis.excuse_slowness();
         }

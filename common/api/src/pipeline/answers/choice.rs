@@ -73,6 +73,8 @@ pub(crate) struct Choice {
     /// Cost of the generation before the continuation.
     first_part: Option<Cost>,
     pub(crate) pending: Option<PendingGeneration>,
+    /// Whether its generation was started beyond the request's guaranteed answers, and so without clouds.
+    pub(crate) is_surplus: bool,
     /// Ends it, but for its last event.
     pub(crate) stop_handle: StopHandle,
     /// Aborting drops its events, which cancels its sequence wherever that is.
@@ -115,6 +117,7 @@ impl Choice {
             owes_answer: false,
             first_part: None,
             pending: Some(PendingGeneration::default()),
+            is_surplus: false,
             stop_handle: StopHandle::default(),
             cancel: AbortHandle::new_pair().0,
             cut: None,

@@ -6,6 +6,7 @@ use pomona_text::AnswerText;
 use super::choice::{AtEndToken, Cut};
 use super::event::{Ending, Event};
 use super::{Answers, after_first, broken_call};
+use crate::pipeline::running::Running;
 
 impl Answers {
     pub(super) fn on_finished(&mut self, index: usize, reason: FinishReason, accounting: Accounting) {
@@ -102,6 +103,13 @@ impl Answers {
             && let Err(failure) = choice.check_answer(running.request.output.as_ref())
         {
             return self.fail(failure);
+        }
+
+        if ending == Ending::Stop
+            && let Some((prewarm, node)) = self.running.prewarm.take().zip(self.running.source.node())
+        {
+            let Running { request, plans, .. } = &self.running;
+            prewarm.start(request, &plans[index].work, std::mem::take(&mut self.text), node);
         }
 
         self.emit(Event::End(index, ending));

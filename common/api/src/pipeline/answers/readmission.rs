@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use pomona_common::Failure;
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::{Failure, limits};
 
 use super::Answers;
 use crate::pipeline::answer_plan::AnswerPlan;
@@ -14,13 +14,23 @@ const READMISSION_PAUSE: Duration = Duration::from_secs(1);
 
 impl Answers {
     /// The plan of an answer's pending generation, for a request that has begun.
-    pub(super) fn later_plan(&self, index: usize) -> AnswerPlan {
+    pub(super) fn later_plan(&mut self, index: usize) -> AnswerPlan {
         let own = &self.running.plans[index];
         let rest = self.choices[index].pending.as_ref().and_then(|pending| pending.rest.clone());
 
         let mut plan = rest.map_or_else(|| own.clone(), |rest| own.again(rest));
         plan.work.hints.is_later_answer = true;
+        self.choices[index].is_surplus = self.is_surplus(index);
+        if self.choices[index].is_surplus {
+            plan.for_clouds = Err("a list's further answers wait for a machine");
+        }
         plan
+    }
+
+    /// Whether the request's guaranteed answers are all earlier ones.
+    fn is_surplus(&self, index: usize) -> bool {
+        let unfinished = self.choices[..index].iter().filter(|choice| choice.accounting.is_none());
+        unfinished.count() >= limits::GUARANTEED_CHOICES
     }
 
     /// Follows an answer's event. Returns true for a refusal after which the answer starts again: such an event is no
@@ -28,6 +38,10 @@ impl Answers {
     pub(super) fn readmit_after(&mut self, index: usize, event: &GenerationEvent) -> bool {
         let refusal = match event {
             GenerationEvent::Failed(refusal @ Failure::Overloaded { .. }) => refusal,
+            // A cloud may take it once its turn has come.
+            GenerationEvent::Failed(refusal) if refusal.may_spill() && self.choices[index].is_surplus => {
+                refusal
+            }
             GenerationEvent::Chunk(_)
             | GenerationEvent::Text(_)
             | GenerationEvent::Part(_)
@@ -40,7 +54,8 @@ impl Answers {
             _ => return false,
         };
 
-        let is_accepted = self.has_output || (self.has_slot && self.choices.len() > 1);
+        let is_later = index >= limits::GUARANTEED_CHOICES;
+        let is_accepted = is_later || self.has_output || (self.has_slot && self.choices.len() > 1);
         let choice = &mut self.choices[index];
         let Some(pending) = choice.pending.as_mut().filter(|_| is_accepted) else {
             return false;
@@ -48,7 +63,8 @@ impl Answers {
         pending.refusal = Some(refusal.clone());
         choice.cancel.abort();
 
-        let starting = (self.running.start)(self.later_plan(index));
+        let plan = self.later_plan(index);
+        let starting = (self.running.start)(plan);
         let after_pause = async move {
             tokio::time::sleep(READMISSION_PAUSE).await;
             (index, starting.await)

@@ -66,6 +66,17 @@ fn a_burst_of_plain_requests_fills_the_rack_first_and_then_shares_the_queue() {
 }
 
 #[test]
+fn a_laptop_gets_plain_requests_only_when_the_racks_steps_are_full() {
+    for (running, expected) in [(31, false), (32, true)] {
+        let mut scene = Scene::plain();
+        for id in [RACK, SPARE, RENTED] {
+            scene.engine(id).classes.entry(Class::Interactive).or_default().running = running;
+        }
+        assert_eq!(scene.tries()[0] == LAPTOP, expected, "{running}");
+    }
+}
+
+#[test]
 fn a_burst_reaches_no_mac_that_it_may_not_use() {
     let restrictions: [fn(&mut Scene); 4] =
         [Scene::make_private, Scene::leave_out_rented, Scene::limit_to_own_macs, |scene| scene.drain(RENTED)];
@@ -102,11 +113,11 @@ fn long_prompts_of_a_burst_go_where_their_memory_is() {
 #[test]
 fn an_editor_keeps_its_slots_on_the_rack_beside_a_burst() {
     let mut scene = Scene::plain();
-    scene.send(RACK, 30);
-    scene.send(SPARE, 30);
+    scene.send(RACK, 46);
+    scene.send(SPARE, 46);
     scene.request.class_reason = ClassReason::Header;
 
-    assert_eq!(scene.burst(9), [34, 34, 1, 0]);
+    assert_eq!(scene.burst(9), [50, 50, 1, 0]);
 }
 
 #[test]

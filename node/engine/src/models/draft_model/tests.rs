@@ -86,5 +86,5 @@ fn a_long_text_is_read_from_its_first_and_latest_tokens() {
     }
     assert_eq!(lens, [256, 506, 756, 1006, 1256, 1506, 1756, 2006, 256, 256]);
     let has_slab = |id: &SequenceId| model.kv.arrays_of(SlabId::Own(*id)).next().is_some();
-    assert_eq!((0..=103_000).filter(has_slab).count(), MAX_DRAFTER_SEQUENCES);
+    assert_eq!((0..=103_000).filter(has_slab).count(), MAX_SEQUENCES);
 }

@@ -241,7 +241,7 @@ fn the_reserve_evicts_cached_rows_and_keeps_the_context() {
 fn a_sequence_waits_in_the_queue_for_the_memory_of_the_tower_and_preempts_batch_for_it() {
     for (class, is_preempted) in [(Class::Interactive, false), (Class::Batch, true)] {
         let mut scheduler = scheduler(ATTENTION, 3 * ROW);
-        admit(&mut scheduler, prompt(1, class, 5000, &[]));
+        admit(&mut scheduler, NewSequence { tokens: vec![0; 5000], ..prompt(1, class, 0, &[]) });
         admit(&mut scheduler, prompt(2, Class::Interactive, 5000, &[causal(0, 50)]));
         assert!(!scheduler.can_reserve(ROW));
         assert_eq!(scheduler.wait_for_reserve(2, ROW), Ok(()));

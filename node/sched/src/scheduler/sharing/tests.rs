@@ -14,6 +14,7 @@ const UNMARKED_SLOTS: u64 = 16;
 fn scheduler(kv_budget_bytes: u64) -> Scheduler {
     let mut knobs = EngineKnobs { kv_budget_bytes, ..EngineKnobs::default() };
     knobs.batch.window_ms = 0;
+    knobs.interactive.max_slots = UNMARKED_SLOTS as u32 + knobs.interactive.reserved_slots;
     let mut scheduler = Scheduler::new(knobs);
     scheduler.add_model("m".parse().unwrap(), 1, 100_000);
     scheduler
@@ -32,7 +33,7 @@ fn request(id: SequenceId, key: u64, prompt: usize) -> NewSequence {
         tokens: vec![id as u32; prompt],
         max_new: 100,
         begun: false,
-        claim: QueueClaim { caller: CallerId::Key(key), is_accepted: false },
+        claim: QueueClaim { caller: CallerId::Key(key), ..QueueClaim::default() },
         caching: Caching::default(),
     }
 }

@@ -147,19 +147,22 @@ fn long_drafts_shorten_as_their_scores_outgrow_the_scratch_memory() {
 
 #[test]
 fn a_drafter_serves_few_sequences_without_a_long_match() {
-    let depths = |sequences: u64, left: u32, next_token: u32| {
+    let within = |limit: usize, sequences: u64, left: u32, next_token: u32| {
         let mut scheduler = decoding(sequences, left + 1, true);
-        scheduler.set_drafter(&model(), true);
+        scheduler.set_drafter(&model(), limit);
         let step = compose(&mut scheduler);
         scheduler.complete(&step, |_| next_token);
         let mut step = compose(&mut scheduler);
         (scheduler.add_drafts(&mut step), step.drafted())
     };
+    let depths = |sequences, left, next_token| within(2, sequences, left, next_token);
     assert_eq!(depths(1, 100, 7), (vec![], 15));
     assert_eq!(depths(1, 100, 8), (vec![15], 0));
     assert_eq!(depths(1, 5, 8), (vec![4], 0));
     assert_eq!(depths(2, 100, 8), (vec![SHARED_DEPTH; 2], 0));
     assert_eq!(depths(3, 100, 8), (vec![], 0));
+    assert_eq!(within(MAX_DRAFTING_SEQUENCES, 4, 100, 8), (vec![SHARED_DEPTH; 4], 0));
+    assert_eq!(within(MAX_DRAFTING_SEQUENCES, 5, 100, 8), (vec![], 0));
 }
 
 #[test]
@@ -243,7 +246,7 @@ fn time(steps: f64) -> Duration {
 /// with drafts.
 fn simulate(device: Device, drafter: Option<Drafter>, text: impl Fn(&[u32], bool) -> u32) -> (f64, u32) {
     let mut scheduler = scheduler(DraftDepth::Measured(DraftCost::default()));
-    scheduler.set_drafter(&model(), drafter.is_some());
+    scheduler.set_drafter(&model(), usize::from(drafter.is_some()));
     let mut known: Vec<u32> = (0..8).collect();
     scheduler.submit(sequence(0, known.clone(), ANSWER_TOKENS), Duration::ZERO).unwrap();
     let (mut total, mut drafting_steps, mut is_ahead, mut caught_up) = (Duration::ZERO, 0, false, None);
