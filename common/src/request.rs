@@ -112,8 +112,8 @@ pub enum Task {
         /// Token limit of the answer, which has to fit the target's context.
         max_tokens: u32,
     },
-    /// Prefills the start of a conversation's next prompt while the engine is idle, in the KV of the request with the same
-    /// id. Its stream ends at once, and it is not counted.
+    /// Prefills the start of a conversation's next prompt while the engine is idle, in the KV of the request with the
+    /// same id. Its stream ends at once, and it is not counted.
     Prewarm,
     /// Checks that a node's own engine computes. It is not counted, and leaves nothing in the cache.
     Canary,
@@ -198,6 +198,9 @@ pub struct Hints {
     /// The client's request has begun, and this is a later answer or part of it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_later_answer: bool,
+    /// The answer was started beyond its request's [guaranteed ones](crate::limits::GUARANTEED_CHOICES).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_surplus: bool,
     /// The nodes on which the request has [ended an engine](Failure::DeviceFailed).
     #[serde(skip_serializing_if = "is_zero")]
     pub failed_devices: u32,
@@ -272,6 +275,11 @@ impl Request {
             Class::Batch => self.hints.has_background_share,
             Class::Interactive | Class::Background => self.has_default_class(),
         }
+    }
+
+    /// Whether the request is a list's further answer that has not begun, which loses nothing by a refusal.
+    pub fn is_surplus(&self) -> bool {
+        self.hints.is_surplus && self.resume.is_empty()
     }
 
     /// Whether the request generates text and is marked as interactive. Other requests must never keep it out.

@@ -483,3 +483,15 @@ fn good_requests_do_not_abort_each_other_in_a_shared_context() {
     assert_eq!(batch["request_counts"], json!({ "total": 6, "completed": 5, "failed": 1 }));
     assert_eq!(client.lines(&batch["error_file_id"])[0]["custom_id"], "request-2");
 }
+
+#[test]
+fn a_list_of_32_prompts_is_answered_by_a_server_with_four_slots() {
+    let server = StandIn::listen(StandIn { shares_context: true, ..StandIn::default() });
+    let home = Cluster::start("echo:1");
+    home.json(&["engine", "adopt", &server.url(), "--name", SERVED]);
+    eventually("it answers", SOON, || ask(&home, SERVED, 3).0 == 200);
+
+    let list = json!({ "model": SERVED, "max_tokens": 3, "prompt": vec!["apple"; 32] });
+    let (status, answer) = post_to(home.node, "/v1/completions", &list);
+    assert_eq!((status, answer["choices"].as_array().map(Vec::len)), (200, Some(32)), "{answer}");
+}

@@ -60,8 +60,8 @@ pub(crate) enum Kind {
     /// An idle laptop's wake-ups, programs, memory and traffic beside Ollama's, and its editor beside four agents with and without a
     /// rack. Needs `unshare`, `ip` and micromamba.
     Laptop,
-    /// Waits for common text, for the next question and for 32 answers on a simulated Mac, against mlx-lm on the same device, and a
-    /// pull from a hub that limits each connection.
+    /// Waits for common text, for the next question and for 32 answers on a simulated Mac, against mlx-lm on the same
+    /// device, and a pull from a hub that limits each connection.
     Prefills,
     /// Throughput and TTFT of the engine against mlx_lm.server on the same weights.
     Engine,

@@ -70,7 +70,8 @@ impl Waiting {
                 answered => answered,
             }
         };
-        self.hold(request, list.hold(), attempt).await
+        let hold = if request.is_surplus() { Duration::ZERO } else { list.hold() };
+        self.hold(request, hold, attempt).await
     }
 
     /// Retries while all targets are at capacity, for at most `hold`.

@@ -8,8 +8,8 @@ use crate::policy::shedding::{ShedLevel, Shedding};
 /// Batch slots that a machine offers whatever else it does. Further, *overflow* slots use only idle capacity:
 /// memory that no conversation holds, steps without more urgent rows, and mains power.
 pub const GUARANTEED_BATCH_SLOTS: u32 = 10;
-/// Unmarked requests that a machine takes as readily as any other. Further ones prefer another Mac, where their prompts are
-/// read sooner, and evict no cached conversation.
+/// Unmarked requests that a machine takes as readily as any other. Further ones prefer another Mac, where their prompts
+/// are read sooner, and evict no cached conversation.
 pub const GUARANTEED_UNMARKED_SLOTS: u32 = 16;
 /// Batch's default share of the time, with which people's answers keep about nine tenths of their speed.
 pub const BATCH_STEP_SHARE: u32 = 10;
@@ -63,9 +63,9 @@ impl Default for ClassKnobs {
 
 impl ClassKnobs {
     /// The defaults of a class. A window of 50 ms is what mlx-batch-server ships. Batch's 32 slots, and the 32 that
-    /// editors leave, are one tile of Metal's quantised products, which takes hardly longer than ten rows do. A chunk of
-    /// 128 tokens costs half as much a token as one of 32 on a CPU with OpenBLAS; its steps are sliced, so that urgent
-    /// work does not wait.
+    /// editors leave, are one tile of Metal's quantised products, which takes hardly longer than ten rows do. A chunk
+    /// of 128 tokens costs half as much a token as one of 32 on a CPU with OpenBLAS; its steps are sliced, so that
+    /// urgent work does not wait.
     pub const fn of(class: Class) -> Self {
         match class {
             Class::Interactive => {

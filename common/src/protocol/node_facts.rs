@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::ModelName;
 use crate::machine::gpu_limits::GpuLimits;
 use crate::policy::callers::CallerId;
+use crate::policy::class::Class;
 use crate::protocol::folder_problem::FolderProblem;
 use crate::protocol::illness::Illness;
 use crate::protocol::model_use::ModelUse;
@@ -54,6 +55,9 @@ pub struct NodeFacts {
     /// While it refuses requests for lack of slots: the callers with the most requests of that class, and their numbers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub busiest_callers: Vec<(CallerId, u32)>,
+    /// Its [surplus answers](crate::Request::is_surplus), running or waiting. Only a node that sends this lets them yield.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub surplus_answers: Option<BTreeMap<Class, u32>>,
     /// The node's built-in default of `batch.step_share`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_step_share: Option<u32>,

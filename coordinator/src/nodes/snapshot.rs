@@ -16,7 +16,9 @@ use pomona_common::policy::spending::Batch;
 use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_common::protocol::node_facts::{MAX_BUSIEST_CALLERS, NodeFacts};
 use pomona_common::protocol::selftest_problem::SelftestProblem;
-use pomona_common::{Audience, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits};
+use pomona_common::{
+    Audience, Class, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits,
+};
 use pomona_decide::dispatch::{PEOPLE_MEMORY, shows_people};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
@@ -172,6 +174,11 @@ impl Snapshot {
     /// Whether the node answers people, or did a moment ago.
     pub(crate) fn has_had_people(&self) -> bool {
         self.people_seen_at.is_some_and(|at| at.elapsed() < PEOPLE_MEMORY)
+    }
+
+    /// `None` for a node on which such answers would keep their slots.
+    pub(crate) fn surplus_answers(&self, class: Class) -> Option<u32> {
+        Some(self.facts.surplus_answers.as_ref()?.get(&class).copied().unwrap_or(0))
     }
 
     /// Returns whether a usable context has changed.

@@ -63,11 +63,13 @@
 //! **Admission** reserves a row for the prompt and the next 1,024 tokens. A sequence that fills its row is cached, and
 //! continues in a larger row before anything else is admitted. Batch sequences are preempted when a more urgent class
 //! needs their slot or memory, and lose no token. Small sequences may overtake one that waits for memory. A
-//! sequence waits while another one prefills a prefix that they share, if that is quicker, and then copies it. Batch has
-//! ten guaranteed slots. Its further, overflow slots use only memory that no other class needs, and at most ten batch
-//! decodes piggyback on a more urgent step. Likewise, a list's further answers yield to other requests (`surplus.rs`).
+//! sequence waits while another one prefills a prefix that they share, if that is quicker, and then copies it. Batch
+//! has ten guaranteed slots. Its further, overflow slots use only memory that no other class needs, and at most ten
+//! batch decodes piggyback on a more urgent step. Likewise, a list's further answers yield to other requests
+//! (`surplus.rs`).
 //!
-//! **Prewarming.** The start of a conversation's next prompt is prefilled as batch work, while no other sequence exists.
+//! **Prewarming.** The start of a conversation's next prompt is prefilled as batch work, while no other sequence
+//! exists.
 //!
 //! **Drafts.** A decode-only step may also verify speculative tokens from an n-gram lookup, an MTP head or a draft
 //! model ([`Scheduler::add_drafts`]). The step is sliced like any other of its tier. Drafts beyond

@@ -239,7 +239,8 @@ impl Sequence {
         }
     }
 
-    /// Rank among long prompts, the lowest first: the tokens left, less those that other prompts have prefilled meanwhile.
+    /// Rank among long prompts, the lowest first: the tokens left, less those that other prompts have prefilled
+    /// meanwhile.
     pub(crate) fn prompt_rank(&self, done: u32) -> u32 {
         (self.known() - done).saturating_sub(self.passed)
     }

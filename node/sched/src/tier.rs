@@ -6,7 +6,7 @@ use pomona_common::Class;
 use crate::sequence::{Phase, Sequence};
 
 /// Maximum number of prefill tokens that share an uninterruptible step with interactive decodes.
-const MAX_SHARED_PREFILL_TOKENS: u32 = 256;
+pub(crate) const MAX_SHARED_PREFILL_TOKENS: u32 = 256;
 
 /// A level of urgency, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,8 +60,8 @@ impl Tier {
         }
     }
 
-    /// Whether a prompt with `left` tokens to prefill is long. A short one has at most half a chunk left, so that two fit in
-    /// one step. `MAX_SHARED_PREFILL_TOKENS` caps the chunk, so that a GPU's large chunks do not stall decodes.
+    /// Whether a prompt with `left` tokens to prefill is long. A short one has at most half a chunk left, so that two
+    /// fit in one step. `MAX_SHARED_PREFILL_TOKENS` caps the chunk, so that a GPU's large chunks do not stall decodes.
     pub(crate) fn is_long(left: u32, chunk: u32) -> bool {
         left > chunk.min(MAX_SHARED_PREFILL_TOKENS) / 2
     }

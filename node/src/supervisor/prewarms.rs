@@ -1,5 +1,5 @@
-//! The [prewarmings](pomona_common::Task::Prewarm) that the engine has. They are no sequences of this node, so they keep no
-//! model loaded, hold up no switch, and enter no count.
+//! The [prewarmings](pomona_common::Task::Prewarm) that the engine has. They are no sequences of this node, so they
+//! keep no model loaded, hold up no switch, and enter no count.
 
 use std::collections::BTreeMap;
 

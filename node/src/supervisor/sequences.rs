@@ -401,6 +401,10 @@ impl Sequences {
         view.prefills = self.active.values().filter_map(Active::running_prefill).collect();
         view.parked = self.parked_counts();
         view.busiest_callers = self.crowd.busiest(self.active.values().map(|active| &active.request));
+        view.surplus_answers.clear();
+        for active in self.active.values().filter(|active| active.request.is_surplus()) {
+            *view.surplus_answers.entry(active.request.class).or_default() += 1;
+        }
     }
 
     /// Whether another sequence of this class may fetch KV. A long queue of batch gets only half of the sockets, so

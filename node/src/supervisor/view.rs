@@ -38,6 +38,7 @@ pub(crate) struct EngineView {
     pub(super) parked: BTreeMap<(ModelName, Class), u32>,
     /// See [`NodeFacts::busiest_callers`].
     pub(super) busiest_callers: Vec<(CallerId, u32)>,
+    pub(super) surplus_answers: BTreeMap<Class, u32>,
     pub(super) uses: BTreeMap<ModelName, ModelUse>,
     pub(super) failed_loads: BTreeSet<ModelName>,
     /// Models of the target.
@@ -104,6 +105,7 @@ impl EngineView {
             gpu_limits: self.gpu_limits.clone(),
             best_prefill_ms: self.best_prefill_ms.clone(),
             busiest_callers: self.busiest_callers.clone(),
+            surplus_answers: Some(self.surplus_answers.clone()),
             dormant: self.dormant.keys().cloned().collect(),
             illness: self.illness,
             selftest_problem: self.selftest_problem.clone(),

@@ -10,7 +10,7 @@ mod finish;
 pub(crate) mod reader;
 mod readmission;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -49,6 +49,8 @@ pub(crate) struct Answers {
     choices: Vec<Choice>,
     /// Number of answers that have been started, in order.
     started: usize,
+    /// Those of them that were refused as surplus, and start again in their turn.
+    postponed: BTreeSet<usize>,
     starting: FuturesUnordered<BoxFuture<'static, Started>>,
     /// An answer that waits for its continuation.
     resuming: Option<(usize, Starting)>,
@@ -72,6 +74,7 @@ impl Answers {
         let mut answers = Self {
             deadline: deadline(&running, choices.len()),
             started: streams.len(),
+            postponed: BTreeSet::new(),
             starting: FuturesUnordered::new(),
             resuming: None,
             running,
@@ -358,12 +361,15 @@ impl Answers {
 
     /// Starts the next answer that waits for its turn, if any.
     fn start_next(&mut self) {
-        let index = self.started;
-        if index == self.choices.len() {
-            return;
-        }
+        let index = match self.postponed.pop_first() {
+            Some(index) => index,
+            None if self.started == self.choices.len() => return,
+            None => {
+                self.started += 1;
+                self.started - 1
+            }
+        };
 
-        self.started += 1;
         let plan = self.later_plan(index);
         let starting = (self.running.start)(plan);
         self.starting.push(starting.map(move |stream| (index, stream)).boxed());

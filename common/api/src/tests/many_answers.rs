@@ -6,7 +6,8 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{
-    Accounting, Chunk, Failure, FinishReason, GenerationEvent, ModelRecord, Request, limits,
+    Accounting, AnswerSource, Chunk, Failure, FinishReason, GenerationEvent, ModelRecord, NodeId, Request,
+    TextRequest, limits,
 };
 use serde_json::{Value, json};
 
@@ -42,12 +43,20 @@ const NO_OVERLOAD: Overload = Overload { after: 0, refusals: 0, is_queued: false
 struct Repeating {
     counts: Arc<Mutex<Counts>>,
     overload: Overload,
+    is_cloud: bool,
     base: Base,
 }
 
 impl Fake for Repeating {
     fn base(&self) -> &Base {
         &self.base
+    }
+
+    fn source(&self, text: Option<&TextRequest>) -> AnswerSource {
+        match text.filter(|_| self.is_cloud) {
+            Some(_) => AnswerSource::Cloud("far".parse().unwrap()),
+            None => AnswerSource::Node(NodeId::from_bits(1)),
+        }
     }
 
     fn text_bundle(&self, _: &ModelRecord) -> TextBundle {
@@ -86,8 +95,12 @@ impl Fake for Repeating {
     }
 }
 
-async fn ask(overload: Overload, mut body: Value) -> (u16, String, Counts) {
-    let backend = Arc::new(Repeating { counts: Arc::default(), overload, base: Base::new() });
+async fn ask(overload: Overload, body: Value) -> (u16, String, Counts) {
+    ask_at(Repeating { counts: Arc::default(), overload, is_cloud: false, base: Base::new() }, body).await
+}
+
+async fn ask_at(backend: Repeating, mut body: Value) -> (u16, String, Counts) {
+    let backend = Arc::new(backend);
     body["model"] = "m".into();
 
     let (caller, headers) = (Caller::default(), HeaderMap::new());
@@ -128,6 +141,18 @@ async fn up_to_128_answers_are_served_in_order_and_32_at_a_time() {
 async fn answers_beyond_the_first_four_do_not_spill() {
     let (status, body, counts) = ask(NO_OVERLOAD, json!({ "prompt": prompts(32) })).await;
     assert_eq!((status, counts.started, counts.may_spill), (200, 32, limits::GUARANTEED_CHOICES), "{body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cloud_gets_four_answers_at_a_time() {
+    let cloud =
+        Repeating { counts: Arc::default(), overload: NO_OVERLOAD, is_cloud: true, base: Base::new() };
+    let (status, body, counts) = ask_at(cloud, json!({ "prompt": prompts(32) })).await;
+    assert_eq!(
+        (status, counts.most_running, counts.may_spill),
+        (200, limits::GUARANTEED_CHOICES, 32),
+        "{body}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

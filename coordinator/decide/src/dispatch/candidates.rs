@@ -88,8 +88,7 @@ impl Cluster<'_> {
         let open = open_slots(request, engine);
         let is_unmarked = request.class == Class::Interactive && request.has_default_class();
         let slots = if is_unmarked { open.min(GUARANTEED_UNMARKED_SLOTS) } else { open };
-        let reported = reported_sequences(request, engine);
-        let taken = taken_slots(request, engine, &node.in_flight);
+        let (reported, taken) = ahead_of(request, engine, node);
         let shed_level = state.shedding(node.id).shed_level;
 
         let hit = hits.get(&node.id);
@@ -153,6 +152,18 @@ fn open_slots(request: &Request, engine: &EngineReport) -> u32 {
 
 fn unmarked_slots(engine: &EngineReport) -> u32 {
     engine.knobs.interactive.max_slots - engine.knobs.editor_slots()
+}
+
+/// The sequences that come before a request: by the node's report, and now. Surplus answers yield to all but their like,
+/// and leave the editors' slots free anyway.
+fn ahead_of(request: &Request, engine: &EngineReport, node: &NodeSnapshot) -> (u32, u32) {
+    let (reported, taken) =
+        (reported_sequences(request, engine), taken_slots(request, engine, &node.in_flight));
+    if request.is_surplus() || request.is_editors() {
+        return (reported, taken);
+    }
+    let yielding = node.in_flight.estimate_surplus(request.class, node.surplus_answers);
+    (reported.saturating_sub(node.surplus_answers), taken.saturating_sub(yielding))
 }
 
 /// Reported sequences of the request's class that come before it, of all models.

@@ -35,6 +35,8 @@ pub struct NodeSnapshot {
     pub in_flight: InFlightRequests,
     /// Requests other than batch that have ended, and that the report may still count.
     pub just_ended: u32,
+    /// Reported answers of the request's class that yield their slots to it.
+    pub surplus_answers: u32,
     /// Whether a report has [shown people](super::shows_people) within [`PEOPLE_MEMORY`](super::PEOPLE_MEMORY).
     pub has_had_people: bool,
     /// Usable context of the request's model in tokens, if reported.

@@ -7,11 +7,12 @@ use pomona_common::{Class, PerClass, Request};
 pub struct RequestKind {
     pub class: Class,
     pub is_editors: bool,
+    pub is_surplus: bool,
 }
 
 impl RequestKind {
     pub fn of(request: &Request) -> Self {
-        Self { class: request.class, is_editors: request.is_editors() }
+        Self { class: request.class, is_editors: request.is_editors(), is_surplus: request.is_surplus() }
     }
 }
 
@@ -20,6 +21,8 @@ struct Counts {
     of_class: PerClass<u32>,
     /// Part of the interactive ones.
     editors: u32,
+    /// Part of those of each class.
+    surplus: PerClass<u32>,
 }
 
 impl Counts {
@@ -39,11 +42,13 @@ impl InFlightRequests {
     pub fn begin(&mut self, kind: RequestKind) {
         self.now.of_class[kind.class] += 1;
         self.now.editors += u32::from(kind.is_editors);
+        self.now.surplus[kind.class] += u32::from(kind.is_surplus);
     }
 
     pub fn end(&mut self, kind: RequestKind) {
         self.now.of_class[kind.class] -= 1;
         self.now.editors -= u32::from(kind.is_editors);
+        self.now.surplus[kind.class] -= u32::from(kind.is_surplus);
     }
 
     pub fn note_report(&mut self) {
@@ -65,6 +70,11 @@ impl InFlightRequests {
     /// The sequences of a class on the node now: other senders' part of the reported ones, and this coordinator's.
     pub(super) fn estimate(&self, class: Class, reported: u32) -> u32 {
         reported.saturating_sub(self.at_report.of_class[class]).saturating_add(self.of_class(class))
+    }
+
+    /// The same for the surplus answers among them.
+    pub(super) fn estimate_surplus(&self, class: Class, reported: u32) -> u32 {
+        reported.saturating_sub(self.at_report.surplus[class]).saturating_add(self.now.surplus[class])
     }
 
     /// The same for a reported count of all classes.

@@ -98,6 +98,7 @@ impl Scene {
                 illness: None,
                 in_flight: InFlightRequests::default(),
                 just_ended: 0,
+                surplus_answers: 0,
                 has_had_people: false,
                 context: None,
                 speed: None,

@@ -61,7 +61,8 @@ impl Stats {
         }
     }
 
-    /// All counters, with the scheduler's present state. The `uncounted` request, a canary or a prewarming, is left out.
+    /// All counters, with the scheduler's present state. The `uncounted` request, a canary or a prewarming, is left
+    /// out.
     pub fn report(
         &mut self,
         build: &EngineBuild,

@@ -152,9 +152,12 @@ impl KvCache {
     }
 
     pub(super) fn limit_cached(&mut self, now: Duration) {
-        let mut short_limit = MAX_SHORT_BYTES;
+        let bytes = |(_, row): (RowId, &Row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
+        // With wide sliding windows, as Gemma 4 31B has, one short row alone may exceed the limit.
+        let largest = self.cached().filter(|(_, row)| !row.is_long()).map(bytes).max();
+        let mut short_limit = MAX_SHORT_BYTES.max(2 * largest.unwrap_or(0));
         if self.is_under_pressure {
-            short_limit = short_limit.min(self.budget / SHORT_RESERVE_DIVISOR);
+            short_limit = MAX_SHORT_BYTES.min(self.budget / SHORT_RESERVE_DIVISOR);
             let long = || self.cached().filter(|(_, row)| row.is_long());
             let warm = || long().filter(|(_, row)| row.expiry() > now);
             let kept = [warm().max_by_key(|(_, row)| row.used), warm().max_by_key(|(_, row)| row.len())];
@@ -165,7 +168,6 @@ impl KvCache {
         }
         loop {
             let short = self.cached().filter(|(_, row)| !row.is_long());
-            let bytes = |(_, row): (RowId, &Row)| row.size().bytes + row.checkpoint_bytes(Rank::Boundary);
             // Evict batch rows first while batch fills its guaranteed slots, so that a job's many requests do not push
             // users' conversations out of the cache.
             let of_batch = || self.least_valuable(&|_, row| row.class == Class::Batch && !row.is_long());

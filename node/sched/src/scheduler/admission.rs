@@ -9,8 +9,8 @@
 //! if both fit in memory together. The blocked sequence is therefore admitted at the latest when the sequences that
 //! were running before it have ended.
 //!
-//! The batch class yields slots and memory to the other classes (`batch_room.rs`), and a list's further answers to other
-//! requests (`surplus.rs`).
+//! The batch class yields slots and memory to the other classes (`batch_room.rs`), and a list's further answers to
+//! other requests (`surplus.rs`).
 
 use std::time::Duration;
 
@@ -230,6 +230,9 @@ fn judge(scheduler: &Scheduler, id: SequenceId, blocked: Option<SequenceId>, res
     if let Some(prefix) = prefixes::worth_awaiting(scheduler, id) {
         return Verdict::WaitsForPrefix { prefix, keeps_reservation: sequence.is_blocked };
     }
+    if is_surplus && class != Class::Batch && surplus::has_prompts_ahead(scheduler, class) {
+        return Verdict::Skipped;
+    }
     let Some(size) = row_size(scheduler, id, reserve) else {
         return Verdict::Skipped;
     };
@@ -344,8 +347,8 @@ fn wait_for_memory(scheduler: &mut Scheduler, id: SequenceId, size: RowSize, now
     }
 }
 
-/// Selects the batch sequences and surplus answers to preempt so that `sequence` gets a slot and a KV row of `size`. Preempted sequences
-/// keep their generated tokens, and their KV stays cached as far as memory allows.
+/// Selects the batch sequences and surplus answers to preempt so that `sequence` gets a slot and a KV row of `size`.
+/// Preempted sequences keep their generated tokens, and their KV stays cached as far as memory allows.
 fn find_room(
     scheduler: &Scheduler,
     (sequence, size): (&Sequence, RowSize),

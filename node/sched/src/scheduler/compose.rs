@@ -132,7 +132,7 @@ fn prompts(
         }
     }
     if step.tier.has_long_prompts() {
-        prefilling.sort_by_key(|(_, sequence, done)| sequence.prompt_rank(*done));
+        prefilling.sort_by_key(|(_, sequence, done)| (sequence.prompt_rank(*done), !sequence.is_editors()));
     }
     if step.tier == Tier::Stage {
         // In pipeline-parallel prefill, each stage runs its own range of layers, so a step can hold only one stage.

@@ -86,8 +86,8 @@ fn shared_len(source: &Sequence, follower: &Sequence) -> u32 {
     end_before(&follower.caching.images, common.min(source.known().min(follower.known()) - 1))
 }
 
-/// The position, at most `shared`, at which a source's KV can be copied. `None` if its running step passes that position
-/// without a checkpoint.
+/// The position, at most `shared`, at which a source's KV can be copied. `None` if its running step passes that
+/// position without a checkpoint.
 fn last_copy_point(scheduler: &Scheduler, id: SequenceId, shared: u32) -> Option<u32> {
     let source = scheduler.sequences.get(&id)?;
     let is_reachable = !scheduler.cache.needs_checkpoints(source.row?) || shared >= step_end(scheduler, id);

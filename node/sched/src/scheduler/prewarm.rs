@@ -1,7 +1,8 @@
 //! *Prewarming*: prefills the start of a conversation's next prompt while its person reads the last answer.
 //!
 //! Such a sequence runs as batch work, and only while the scheduler has no other. Otherwise it lies outside the queues,
-//! so that no rule for slots, memory or chunks counts it. Its row stays cached meanwhile, and an early question continues that.
+//! so that no rule for slots, memory or chunks counts it. Its row stays cached meanwhile, and an early question
+//! continues that.
 
 use std::time::Duration;
 

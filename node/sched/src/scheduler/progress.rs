@@ -21,8 +21,8 @@ pub struct PrefillSoFar {
 }
 
 impl Scheduler {
-    /// Builds the progress event of a sequence that waits for a prefix. Its source's work counts as its own, so that its
-    /// first token does not look late.
+    /// Builds the progress event of a sequence that waits for a prefix. Its source's work counts as its own, so that
+    /// its first token does not look late.
     pub fn awaited_prefill_event(&self, id: SequenceId, now: Duration) -> Option<GenerationEvent> {
         let sequence = self.sequences.get(&id)?;
         let prefix = prefixes::awaited(self, sequence)?;

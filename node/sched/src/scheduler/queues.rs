@@ -105,8 +105,8 @@ impl Scheduler {
         Ok(queue.wait)
     }
 
-    /// Ends the sequences that were dropped from a full queue to make room for another client, and the prewarmings that are
-    /// of no use. Returns their ids.
+    /// Ends the sequences that were dropped from a full queue to make room for another client, and the prewarmings that
+    /// are of no use. Returns their ids.
     pub fn take_displaced(&mut self) -> Vec<SequenceId> {
         let mut displaced = std::mem::take(&mut self.displaced);
         displaced.retain(|id| self.sequences.contains_key(id));

@@ -2,7 +2,7 @@
 //!
 //! | surplus | rule |
 //! |---|---|
-//! | a request's answers beyond `GUARANTEED_CHOICES` | queue last, and yield slot and memory to other requests of their class |
+//! | a request's answers beyond `GUARANTEED_CHOICES` | queue last, wait for other prompts, and yield slot and memory |
 //! | those, and unmarked requests beyond `GUARANTEED_UNMARKED_SLOTS` | enter only if no conversation loses its cache |
 
 use pomona_common::policy::knobs::GUARANTEED_UNMARKED_SLOTS;
@@ -13,6 +13,7 @@ use super::batch_room::checkpoint_bytes;
 use super::slots::{self, SlotClass};
 use crate::kv_cache::{MIN_STATE_TOKENS, RowSize, Spared};
 use crate::sequence::{RESUMED_QUEUE_KEY, Sequence, SequenceId};
+use crate::tier::MAX_SHARED_PREFILL_TOKENS;
 
 /// The waiting sequences of a class in admission order, with new surplus answers last.
 pub(super) fn queue(scheduler: &Scheduler, class: Class) -> Vec<SequenceId> {
@@ -38,6 +39,14 @@ pub(super) fn running_answers(scheduler: &Scheduler, class: Class) -> Vec<Sequen
         .filter(|(id, sequence)| is_surplus_answer(scheduler, **id, sequence.claim))
         .map(|(id, _)| *id)
         .collect()
+}
+
+/// Whether so much is left of the running prompts that a surplus answer should stay queued. In the queue, its prompt takes no
+/// time from a request that arrives later.
+pub(super) fn has_prompts_ahead(scheduler: &Scheduler, class: Class) -> bool {
+    let of_class = scheduler.running().map(|(_, other)| other).filter(|other| other.class == class);
+    let left = of_class.filter_map(|other| Some(other.known() - other.prefilled()?));
+    left.sum::<u32>() >= MAX_SHARED_PREFILL_TOKENS
 }
 
 /// Whether a waiting sequence is surplus, and its row of `size` would evict a conversation.

@@ -1,17 +1,22 @@
 //! Further questions about a document, which shares its user message with the question.
 
 use pomona_common::Class;
-use pomona_sched::RowCost;
+use pomona_sched::{RowCost, WindowCost};
 
 use super::{FAMILIES, RECURRENT, world_for};
 
-const DOCUMENT: u32 = 7000;
+/// Gemma 4 31B, in bytes.
+const WIDE_WINDOWS: RowCost = RowCost {
+    token: 80 << 10,
+    state: 0,
+    window: Some(WindowCost { token: 800 << 10, room: 2048, tokens: 1024 }),
+};
 
 /// Tokens from the cache for the second and the third question.
-fn cached(cost: RowCost, class: Class, has_long_question: bool) -> Vec<u32> {
-    let mut world = world_for(cost, 100_000);
+fn cached(cost: RowCost, document: u32, class: Class, has_long_question: bool) -> Vec<u32> {
+    let mut world = world_for(cost, 200_000);
     let ask = |(name, len): (u32, usize)| {
-        let tokens: Vec<u32> = (100..100 + DOCUMENT).chain(vec![name; len + 4]).collect();
+        let tokens: Vec<u32> = (100..100 + document).chain(vec![name; len + 4]).collect();
         let id = world.submit_with(class, &tokens, 3, |new| {
             new.caching.boundaries = vec![tokens.len() as u32 - 4];
             new.caching.has_long_question = has_long_question;
@@ -24,14 +29,19 @@ fn cached(cost: RowCost, class: Class, has_long_question: bool) -> Vec<u32> {
 
 #[test]
 fn a_second_question_prefills_only_the_documents_end() {
-    for cost in FAMILIES {
-        let cached = cached(cost, Class::Interactive, true);
-        assert!(cached.iter().all(|tokens| *tokens >= DOCUMENT - 256), "{cost:?}: {cached:?}");
+    for cost in FAMILIES.into_iter().chain([WIDE_WINDOWS]) {
+        for document in [1100, 2100, 3000, 3900, 7000] {
+            let cached = cached(cost, document, Class::Interactive, true);
+            assert!(
+                cached.iter().all(|tokens| *tokens >= document - 256),
+                "{cost:?}, {document}: {cached:?}"
+            );
+        }
     }
 }
 
 #[test]
 fn tool_results_and_a_jobs_lines_get_no_such_checkpoint() {
-    assert_eq!(cached(RECURRENT, Class::Interactive, false)[0], 0);
-    assert_eq!(cached(RECURRENT, Class::Batch, true)[0], 0);
+    assert_eq!(cached(RECURRENT, 7000, Class::Interactive, false)[0], 0);
+    assert_eq!(cached(RECURRENT, 7000, Class::Batch, true)[0], 0);
 }

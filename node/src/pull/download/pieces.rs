@@ -16,8 +16,8 @@ use super::{AttemptError, Downloads, READ_BYTES, RemoteFile, is_misplaced, range
 use crate::pull::Progress;
 use crate::pull::agent::CONNECTIONS;
 
-/// A piece waits in memory for those before it. At this size its request takes a tenth of its time, and a gigabit line makes
-/// 1,100 requests in five minutes, of the 3,000 that the hub allows without a token.
+/// A piece waits in memory for those before it. At this size its request takes a tenth of its time, and a gigabit line
+/// makes 1,100 requests in five minutes, of the 3,000 that the hub allows without a token.
 const MAX_PIECE_BYTES: u64 = 32 << 20;
 /// Shorter rests of a file are not divided.
 const MIN_DIVIDED_BYTES: u64 = 16 << 20;
@@ -111,7 +111,8 @@ impl Downloads {
         }
     }
 
-    /// Any other answer than the range leaves the server one connection, which then meets that answer itself if it lasts.
+    /// Any other answer than the range leaves the server one connection, which then meets that answer itself if it
+    /// lasts.
     fn request_piece(&self, file: &RemoteFile, piece: &Range<u64>) -> Result<Response<Body>, AttemptError> {
         let response = self.request(&file.url, &[("range", &range_header(piece.start, Some(piece.end)))])?;
         if response.status() == 206 && !is_misplaced(&response, piece.start) {

@@ -55,6 +55,8 @@ impl View<'_> {
                 illness: connected.facts.illness,
                 in_flight: connected.in_flight(*id, &in_flight),
                 just_ended: self.just_ended(*id),
+                // Simulated requests have one answer.
+                surplus_answers: 0,
                 has_had_people: connected.people_seen_at.is_some_and(is_recent),
                 context: connected.capacity.context(&request.model),
                 speed: connected.model_speeds.get(&request.model).copied(),

@@ -20,8 +20,9 @@ impl Answers {
 
         let mut plan = rest.map_or_else(|| own.clone(), |rest| own.again(rest));
         plan.work.hints.is_later_answer = true;
-        self.choices[index].is_surplus = self.is_surplus(index);
-        if self.choices[index].is_surplus {
+        plan.work.hints.is_surplus = self.is_surplus(index);
+        self.choices[index].is_surplus = plan.work.hints.is_surplus;
+        if plan.work.hints.is_surplus {
             plan.for_clouds = Err("a list's further answers wait for a machine");
         }
         plan
@@ -56,12 +57,17 @@ impl Answers {
 
         let is_later = index >= limits::GUARANTEED_CHOICES;
         let is_accepted = is_later || self.has_output || (self.has_slot && self.choices.len() > 1);
+        let waits_for_turn = self.is_surplus(index);
         let choice = &mut self.choices[index];
         let Some(pending) = choice.pending.as_mut().filter(|_| is_accepted) else {
             return false;
         };
-        pending.refusal = Some(refusal.clone());
         choice.cancel.abort();
+        if waits_for_turn {
+            self.postponed.insert(index);
+            return true;
+        }
+        pending.refusal = Some(refusal.clone());
 
         let plan = self.later_plan(index);
         let starting = (self.running.start)(plan);

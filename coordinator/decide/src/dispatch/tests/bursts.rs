@@ -77,6 +77,26 @@ fn a_laptop_gets_plain_requests_only_when_the_racks_steps_are_full() {
 }
 
 #[test]
+fn a_lists_surplus_answers_send_no_other_request_off_the_rack() {
+    for (surplus_answers, is_reported, leaves) in [(28, true, false), (28, false, false), (0, true, true)] {
+        let mut scene = Scene::plain();
+        scene.limit_to_own_macs();
+        for id in [RACK, SPARE] {
+            scene.send(id, 32 - surplus_answers);
+            scene.request.hints.is_surplus = true;
+            scene.send(id, surplus_answers);
+            scene.request.hints.is_surplus = false;
+            if is_reported {
+                scene.node(id).in_flight.note_report();
+                scene.node(id).surplus_answers = surplus_answers;
+                scene.engine(id).classes.entry(Class::Interactive).or_default().running = 32;
+            }
+        }
+        assert_eq!(scene.tries()[0] == LAPTOP, leaves, "{surplus_answers}, {is_reported}");
+    }
+}
+
+#[test]
 fn a_burst_reaches_no_mac_that_it_may_not_use() {
     let restrictions: [fn(&mut Scene); 4] =
         [Scene::make_private, Scene::leave_out_rented, Scene::limit_to_own_macs, |scene| scene.drain(RENTED)];

@@ -50,7 +50,7 @@ fn the_earliest_finish_wins_among_machines_of_one_kind() {
         (
             "busy with batch, which yields",
             |scene| {
-                let batch = RequestKind { class: Class::Batch, is_editors: false };
+                let batch = RequestKind { class: Class::Batch, is_editors: false, is_surplus: false };
                 (0..5).for_each(|_| scene.node(SPARE).in_flight.begin(batch));
                 scene.engine(SPARE).classes.entry(Class::Batch).or_default().running = 5;
             },

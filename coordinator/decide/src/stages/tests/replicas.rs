@@ -62,6 +62,7 @@ impl Scene {
                 illness: None,
                 in_flight: InFlightRequests::default(),
                 just_ended: 0,
+                surplus_answers: 0,
                 has_had_people: false,
                 context: None,
                 speed: Some(MINI),
@@ -83,7 +84,11 @@ impl Scene {
     fn run_job(&mut self) {
         for index in 0..self.nodes.len() {
             self.engine(index).classes.entry(Class::Batch).or_default().running = 32;
-            self.nodes[index].in_flight.begin(RequestKind { class: Class::Batch, is_editors: false });
+            self.nodes[index].in_flight.begin(RequestKind {
+                class: Class::Batch,
+                is_editors: false,
+                is_surplus: false,
+            });
         }
     }
 

@@ -32,6 +32,21 @@ fn drafts_of_a_predicting_mtp_head_are_accepted() {
     }
 }
 
+#[test]
+fn an_mtp_head_drafts_for_four_answers_and_not_for_five() {
+    let folder = counting();
+    for answers in [3, 4, 5] {
+        let counting_from =
+            |nth: u32| Request { max_tokens: 12, ..request(&[70, 80, 10 * nth], Sampling::greedy()) };
+        let ended = Engine::new(folder.path(), true, true).run((0..answers).map(counting_from).collect());
+
+        for (first, answer) in (0..).step_by(10).zip(&ended) {
+            assert_eq!(answer.tokens, (first + 1..=first + 12).collect::<Vec<_>>());
+            assert_eq!(answer.reuse.accepted_tokens > 0, answers <= 4, "{answers}: {answer:?}");
+        }
+    }
+}
+
 /// The real chooser of depths and the real queue of steps, on a clock on which `async_eval` blocks as on Metal.
 #[test]
 fn a_head_that_is_right_78_percent_of_the_time_drafts_half_of_the_tokens_on_a_gpu() {
@@ -72,6 +87,8 @@ fn an_mtp_head_changes_no_answer() {
             answers.extend(
                 engine.run(vec![request(&prompt, sampled(2.0)), request(&prompt[..40], biased(2.0, 1))]),
             );
+            let four = (1..=4).map(|nth| request(&prompt[nth..30 * nth], sampled(2.0)));
+            answers.extend(engine.run(four.collect()));
             answers
         };
         let plain = run(false, false);
