@@ -1,4 +1,4 @@
-"""Prints a coding agent's requests to a scale model as JSON, each with its tokens and those that no earlier one had.
+"""Prints a coding agent's requests to a scale model as JSON, each with its tokens and those that it must wait for.
 
 Prompts are rendered and tokenised here, so the counts depend on no server.
 
@@ -16,7 +16,7 @@ from typing import Any
 from jinja2 import Environment
 from tokenizers import Tokenizer
 
-from scale_models import WORDS
+from scale_models import ANSWER, WORDS
 
 TURNS = 30
 # Turns that begin with a user's question, at which templates drop earlier reasoning. The others bring a tool's result.
@@ -32,6 +32,7 @@ SHORT = 40
 SHORT_TURN = 150
 
 Message = dict[str, Any]
+UNKNOWN_TURN: list[Message] = [{"role": "assistant", "content": ANSWER[0]}, {"role": "user", "content": ANSWER[0]}]
 PROPERTIES = {"path": {"type": "string", "description": "A file."}}
 PARAMETERS = {"type": "object", "properties": PROPERTIES, "required": ["path"]}
 TOOLS = [{"type": "function", "function": {"name": "read", "description": "Reads a file.", "parameters": PARAMETERS}}]
@@ -108,14 +109,27 @@ def on_the_wire(message: Message) -> Message:
     return message | {"tool_calls": [call | {"function": function}]}
 
 
+def shared_tokens(tokens: list[int], others: list[list[int]]) -> int:
+    return max((len(os.path.commonprefix([tokens, other])) for other in others), default=0)
+
+
 def main(folder: str, system_words: str, longest: str) -> None:
+    prompts = Prompts(Path(folder))
     requests: list[dict[str, Any]] = []
-    sent: list[list[int]] = []
-    for kind, messages, tokens in conversations(Prompts(Path(folder)), int(system_words), int(longest)):
-        shared = max((len(os.path.commonprefix([tokens, earlier])) for earlier in sent), default=0)
-        sent.append(tokens)
-        body = {"messages": [on_the_wire(message) for message in messages], "tools": TOOLS}
-        requests.append({"kind": kind, "tokens": len(tokens), "differing": len(tokens) - shared, "body": body})
+    known: list[list[int]] = []
+    for kind, messages, tokens in conversations(prompts, int(system_words), int(longest)):
+        outdated = 0
+        if len(messages) > len(UNKNOWN_TURN) and messages[-1]["role"] == "user":
+            outdated = len(known[-1]) - shared_tokens(tokens, known[-1:])
+            # All before the last answer could be prefilled while the user read it.
+            known.append(prompts.tokens(messages[: -len(UNKNOWN_TURN)] + UNKNOWN_TURN))
+            del requests[-1]["body"]["stop"]
+        differing = len(tokens) - shared_tokens(tokens, known)
+        known.append(tokens)
+
+        # A scale model calls no tool. A stop string stands for the call, since neither ends the assistant's turn.
+        body = {"messages": [on_the_wire(message) for message in messages], "tools": TOOLS, "stop": ANSWER[-1]}
+        requests.append({"kind": kind, "tokens": len(tokens), "differing": differing, "outdated": outdated, "body": body})
     print(json.dumps(requests))
 
 

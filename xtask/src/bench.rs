@@ -141,8 +141,8 @@ fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyh
     let programs = match figures::given_programs() {
         Some(folder) => {
             anyhow::ensure!(
-                kind.is_modelled(),
-                "{} is only for `bench cluster`, `sharing`, `recovery`, `network`, `laptop` and `prefills`",
+                kind.is_modelled() || matches!(kind, Kind::Agent),
+                "{} is only for `bench cluster`, `sharing`, `recovery`, `network`, `laptop`, `prefills` and `agent`",
                 figures::PROGRAMS_VARIABLE
             );
             mlx::ensure()?;
@@ -165,7 +165,7 @@ fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyh
         Kind::Laptop => ("laptop", laptop::laptop(&programs)),
         Kind::Prefills => ("prefills", prefills::prefills(&programs)),
         Kind::Engine => ("engine", engine::engine(&programs, rounds)),
-        Kind::Agent => ("agent", agent::agent(rounds)),
+        Kind::Agent => ("agent", agent::agent(&programs, rounds)),
         Kind::Families => ("families", families::families(&programs, rounds)),
         Kind::Prompts => ("prompts", prompts::prompts(&programs)),
         Kind::Structured => ("structured", structured::structured(&programs, rounds)),

@@ -17,7 +17,6 @@ use self::conversation::Size;
 use self::scale::{MODELS, ScaleModels};
 use super::results::Results;
 use super::work_folder;
-use crate::commands::RELEASE;
 use crate::python;
 
 /// Scale models and their budgets are sized for the f32 of a CPU.
@@ -35,16 +34,15 @@ pub(super) const NOTES: [&str; 2] = [
 ];
 
 /// Returns the figures and the raw samples. Counts are deterministic, so only times take `rounds`.
-pub(super) fn agent(rounds: usize) -> anyhow::Result<(Value, Value)> {
+pub(super) fn agent(programs: &Path, rounds: usize) -> anyhow::Result<(Value, Value)> {
     let selection = std::env::var(PARTS_VARIABLE).ok();
     let parts = parts(selection.as_deref())?;
-    let programs = crate::target().join(RELEASE);
     let models = ScaleModels::write(work_folder("agent")?)?;
     let peer = parts.contains(&PEER).then(python::oracle).transpose()?;
     let mut results = Results::default();
     for model in MODELS.iter().filter(|model| parts.contains(&model.name)) {
         let mut group = results.group(&format!("{}, like {}", model.name, model.like));
-        let run = conversation::run(&programs, &models, model, Size::Full, CPU, peer.as_deref());
+        let run = conversation::run(programs, &models, model, Size::Full, CPU, peer.as_deref());
         match run {
             Ok(run) => run.report(&mut group),
             Err(error) => group.fail(&error),
@@ -52,7 +50,7 @@ pub(super) fn agent(rounds: usize) -> anyhow::Result<(Value, Value)> {
     }
     if parts.contains(&EDITOR) {
         let mut group = results.group("editor beside two agents");
-        if let Err(error) = editor::measure(&programs, &models, rounds, &mut group) {
+        if let Err(error) = editor::measure(programs, &models, rounds, &mut group) {
             group.fail(&error);
         }
     }

@@ -19,6 +19,8 @@ const MIN_SYSTEM_PROMPT_SHARE: f64 = 0.99;
 const ANSWER_ROOM: u64 = 64;
 /// Tokens by which a server's rendering of a prompt may differ from the benchmark's.
 const RENDERING_TOLERANCE: u64 = 16;
+/// Outdated tokens from which Pomona prewarms. The replay then pauses, as a user does who reads the answer.
+const PREWARMED_FROM: u64 = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Size {
@@ -42,6 +44,7 @@ pub(super) struct Run<'a> {
     context: u64,
     requests: Vec<Request>,
     usages: Vec<Usage>,
+    prewarmed: u64,
     memory: Memory,
     /// A peer that fails leaves Pomona's own figures.
     peer: Option<anyhow::Result<Vec<Usage>>>,
@@ -60,27 +63,41 @@ pub(super) fn run<'a>(
     let context = pomona.usable_context(model.name)?;
     let (system, longest) = size.tokens();
     let requests = models.requests(model.name, system, longest.min(context.saturating_sub(ANSWER_ROOM)))?;
-    let replay_on = |side: &str, endpoint: &Endpoint| {
+    let replay_on = |side: &str, endpoint: &Endpoint, pause: Pause<'_>| {
         let label = format!("{} on {side}", model.name);
-        replay(endpoint, &requests, &label, size).context(label)
+        replay(endpoint, &requests, &label, size, pause).context(label)
     };
     let on_peer = |packages: &Path| {
         let (_process, endpoint) = servers::peer(packages, models, model.name)?;
-        replay_on("mlx_lm.server", &endpoint)
+        replay_on("mlx_lm.server", &endpoint, &|_| Ok(()))
     };
     let (usages, peer) = std::thread::scope(|scope| {
         let peer = peer.map(|packages| scope.spawn(move || on_peer(packages)));
-        let usages = replay_on("pomona", &pomona.endpoint(model.name));
+        let usages = replay_on("pomona", &pomona.endpoint(model.name), &|nth| pomona.await_prewarmings(nth));
         let joined = peer.map(|peer| peer.join().unwrap_or_else(|_| Err(anyhow!("a client panicked"))));
         (usages, joined)
     });
-    Ok(Run { model, size, context, requests, usages: usages?, memory: pomona.memory()?, peer })
+    let prewarmed = pomona.prewarmings()?.iter().sum();
+    Ok(Run { model, size, context, requests, usages: usages?, prewarmed, memory: pomona.memory()?, peer })
 }
 
-fn replay(endpoint: &Endpoint, requests: &[Request], label: &str, size: Size) -> anyhow::Result<Vec<Usage>> {
+/// Waits for the end of the pause with this number, from 1.
+type Pause<'a> = &'a dyn Fn(usize) -> anyhow::Result<()>;
+
+fn replay(
+    endpoint: &Endpoint,
+    requests: &[Request],
+    label: &str,
+    size: Size,
+    pause: Pause<'_>,
+) -> anyhow::Result<Vec<Usage>> {
     let began = Instant::now();
-    let mut usages = Vec::new();
+    let (mut usages, mut pauses) = (Vec::new(), 0);
     for (nth, request) in (1..).zip(requests) {
+        if request.outdated >= PREWARMED_FROM {
+            pauses += 1;
+            pause(pauses)?;
+        }
         let answer = endpoint.open(&request.body).and_then(|stream| stream.finish());
         let usage = answer.with_context(|| format!("request {nth}, of {} tokens", request.tokens))?;
         ensure!(
@@ -143,6 +160,7 @@ impl Run<'_> {
         let ours = prefilled(&self.usages);
         group.set("tokens that differ", differing);
         group.set("tokens prefilled", ours);
+        group.set("tokens prewarmed", self.prewarmed);
         let bound = Bound::AtMost(MAX_PREFILLED_OVER_DIFFERING);
         group.require("prefilled over differing", ours as f64 / differing as f64, bound);
         match &self.peer {
@@ -193,13 +211,15 @@ mod tests {
             let usage = |((_, prompt, _), cached)| Usage { prompt, cached };
             requests.into_iter().zip(cached).map(usage).collect()
         };
-        let request = |(kind, tokens, differing)| Request { kind, tokens, differing, body: Value::Null };
+        let request =
+            |(kind, tokens, differing)| Request { kind, tokens, differing, outdated: 0, body: Value::Null };
         let run = Run {
             model: &ATTENTION,
             size: Size::Full,
             context: longest,
             requests: requests.map(request).to_vec(),
             usages: usages(cached),
+            prewarmed: 0,
             memory: Memory { weights: 1 << 20, budget: 23 << 20, scratch: 8 << 20, peak },
             peer: Some(Ok(usages(peer_cached))),
         };

@@ -75,8 +75,10 @@ pub(super) enum Kind {
 pub(super) struct Request {
     pub(super) kind: Kind,
     pub(super) tokens: u64,
-    /// Tokens after the longest prefix that it shares with any earlier request.
+    /// Tokens after the longest prefix that an earlier request had, or that was foreseeable after the last answer.
     pub(super) differing: u64,
+    /// Tokens at the end of the previous turn that a question changes.
+    pub(super) outdated: u64,
     pub(super) body: Value,
 }
 
@@ -125,6 +127,7 @@ fn request(mut printed: Value) -> Option<Request> {
         kind,
         tokens: printed["tokens"].as_u64()?,
         differing: printed["differing"].as_u64()?,
+        outdated: printed["outdated"].as_u64()?,
         body: printed["body"].take(),
     })
 }

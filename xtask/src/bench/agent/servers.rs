@@ -1,6 +1,7 @@
 //! `pomona up` and mlx_lm.server on scale models.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use pomona_rig::servers::{Server, mlx_lm};
@@ -16,8 +17,12 @@ use crate::model;
 /// The two servers run at the same time, on a core each.
 const BLAS_THREADS: (&str, &str) = ("OPENBLAS_NUM_THREADS", "1");
 
+/// Only a prewarming that never comes reaches this.
+const PREWARMING_TIMEOUT: Duration = Duration::from_secs(600);
+
 pub(super) struct Pomona {
     port: u16,
+    log: PathBuf,
     names: Vec<&'static str>,
     _process: Process,
     /// Outside the clone, whose path may be too long for a socket. Dropped after the process.
@@ -50,6 +55,7 @@ impl Pomona {
         let log = models.work.join(format!("{label}.log"));
         let pomona = Self {
             port: ports.coordinator,
+            log: log.clone(),
             names: names.to_vec(),
             _process: Process::serve(&mut command, &log, &ports.coordinator_url("/v1/ready"))?,
             _state: state,
@@ -67,6 +73,23 @@ impl Pomona {
 
     pub(super) fn usable_context(&self, name: &str) -> anyhow::Result<u64> {
         read_gauge(self.port, "pomona_model_usable_context_tokens", Some(name))
+    }
+
+    /// The tokens of each prewarming that has ended.
+    pub(super) fn prewarmings(&self) -> anyhow::Result<Vec<u64>> {
+        let log = std::fs::read_to_string(&self.log)?;
+        let lines = log.lines().filter(|line| line.contains("prewarmed the next prompt"));
+        let tokens = |line: &str| line.split_once("tokens=")?.1.split(' ').next()?.parse().ok();
+        lines.map(|line| tokens(line).with_context(|| format!("no tokens in `{line}`"))).collect()
+    }
+
+    pub(super) fn await_prewarmings(&self, count: usize) -> anyhow::Result<()> {
+        let deadline = Instant::now() + PREWARMING_TIMEOUT;
+        while self.prewarmings()?.len() < count {
+            anyhow::ensure!(Instant::now() < deadline, "nothing was prewarmed, see {}", self.log.display());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        Ok(())
     }
 
     pub(super) fn memory(&self) -> anyhow::Result<Memory> {
