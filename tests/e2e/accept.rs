@@ -97,7 +97,7 @@ fn a_change_within_its_budgets_is_kept_and_other_traffic_is_counted() {
     for (argument, cause) in [
         ("batch.window_ms=99999", "at most 10000"),
         ("interactive.window_ms=200", "must be 0"),
-        ("batch.max_slots=500", "no machine has more than 52 slots"),
+        ("batch.max_slots=500", "no machine has more than 68 slots"),
         ("window=1", "no knob is called `window`"),
         ("--budget=speed=1", "unknown budget `speed`"),
         ("--model=other", "no model is named `other`"),

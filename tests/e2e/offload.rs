@@ -327,7 +327,7 @@ fn valid_knobs_reach_every_node_and_invalid_ones_none() {
 
     // A knob that the node's slots cap says so, and only such a one.
     let said = |change: &str| coordinator.pomona(&["knobs", "set", change]).1;
-    assert!(said("batch.max_slots=64").contains("gives only 48 slots on rack"));
+    assert!(said("batch.max_slots=66").contains("gives only 64 slots on rack"));
     assert!(!said("batch.max_slots=48").contains("gives only"));
 }
 

@@ -6,7 +6,18 @@ import crowd
 import prefills
 from crowd import PLAIN_STEPS
 from node import MODEL, Json, Product, new_node
-from prefills import MINI, SUB_AGENT, Pomona, chat, idle_work_s, letters, measure, plain_model, thinker, tool_loop
+from prefills import (
+    MINI,
+    SUB_AGENT,
+    Pomona,
+    chat,
+    idle_work_s,
+    letters,
+    measure,
+    plain_model,
+    thinker,
+    tool_loop,
+)
 
 PREWARMED = "prewarmed the next prompt"
 LOOP_TOKENS = 2000

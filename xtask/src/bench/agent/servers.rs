@@ -50,6 +50,7 @@ impl Pomona {
         command
             .env("POMONA_KV_BUDGET_MIB", budget_mib.to_string())
             .env("POMONA_FIRST_MODEL", "none")
+            .env("POMONA_LOG", "warn,pomona_node::supervisor::prewarms=info")
             .env("POMONA_ENGINE_DEVICE", device)
             .envs([BLAS_THREADS]);
         let log = models.work.join(format!("{label}.log"));
