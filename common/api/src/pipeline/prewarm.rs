@@ -17,8 +17,8 @@ use crate::request::client::is_sub_agent;
 use crate::request::completion::{CompletionRequest, Prompt};
 use crate::request::lanes::LANES;
 
-/// Fewest changed tokens that are worth a prewarming. A Mac prefills fewer within a few seconds.
-const MIN_CHANGED_TOKENS: usize = 1024;
+/// Fewest changed tokens that are worth a prewarming. An M4 prefills fewer for a 9B model within three seconds.
+const MIN_CHANGED_TOKENS: usize = 512;
 /// Most tokens that a template writes between an answer's text and the next question's.
 const TURN_MARK_TOKENS: usize = 48;
 /// Time limit for rendering a prompt and handing it over.

@@ -87,7 +87,7 @@ async fn nothing_is_prewarmed_for_batch_or_a_sub_agent() {
 async fn nothing_is_prewarmed_for_few_tokens_a_cut_answer_or_a_template_that_keeps_reasoning() {
     let keeping = DROPPING.replace(" and loop.index0 > last.question", "");
     for (template, fields) in [
-        (DROPPING, json!({ "messages": tool_loop(900) })),
+        (DROPPING, json!({ "messages": tool_loop(350) })),
         (DROPPING, json!({ "messages": tool_loop(LONG_RESULT), "max_tokens": 2 })),
         (DROPPING, json!({ "messages": tool_loop(LONG_RESULT), "n": 2 })),
         (&keeping, json!({ "messages": tool_loop(LONG_RESULT) })),

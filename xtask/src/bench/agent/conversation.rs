@@ -20,7 +20,7 @@ const ANSWER_ROOM: u64 = 64;
 /// Tokens by which a server's rendering of a prompt may differ from the benchmark's.
 const RENDERING_TOLERANCE: u64 = 16;
 /// Outdated tokens from which Pomona prewarms. The replay then pauses, as a user does who reads the answer.
-const PREWARMED_FROM: u64 = 1024;
+const PREWARMED_FROM: u64 = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Size {
