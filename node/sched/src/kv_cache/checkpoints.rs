@@ -143,8 +143,10 @@ impl KvCache {
         let bytes = self.rows[&id].cost.checkpoint(cut.position);
         loop {
             let row = &self.rows[&id];
-            let is_over_budget =
-                row.checkpoint_bytes(Rank::Boundary) + bytes > self.budget / CHECKPOINT_BUDGET_DIVISOR;
+            // A prewarming evicts nothing else, so its own periodic checkpoints make the room.
+            let is_over_budget = row.checkpoint_bytes(Rank::Boundary) + bytes
+                > self.budget / CHECKPOINT_BUDGET_DIVISOR
+                || (row.is_prewarm && !self.may_take(id, bytes, now));
             let is_full = row.checkpoints.len() >= MAX_CHECKPOINTS_PER_ROW;
             let up_to = if is_full { cut.rank } else { Rank::Periodic };
             match row.least_checkpoint(up_to) {

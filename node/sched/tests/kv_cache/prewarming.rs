@@ -116,6 +116,18 @@ fn it_evicts_no_other_conversation() {
 }
 
 #[test]
+fn it_keeps_its_last_checkpoint_when_memory_is_short() {
+    for context in (40_000..54_000).step_by(1000) {
+        let mut world = world_for(RECURRENT, context);
+        let next = after_loop(&mut world, 2, 0);
+        submit(&mut world, &next, 2, FollowUp::Expected);
+        world.finish_all();
+        let expected = next.tokens.len() as u32;
+        assert_eq!(ask_next(&mut world, next), expected, "{context}");
+    }
+}
+
+#[test]
 fn it_is_dropped_without_the_row_of_its_request() {
     let mut world = world_for(RECURRENT, 100_000);
     let next = after_loop(&mut world, 2, 0);
