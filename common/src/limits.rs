@@ -77,7 +77,7 @@ pub const STOP_STRING_BYTES: usize = 256;
 pub const CHOICES: u32 = 128;
 /// Answers of one request that run at once: one tile of Metal's quantised products.
 pub const CHOICES_IN_FLIGHT: usize = 32;
-/// Those of them that count as ordinary requests. The others get only what no other request needs.
+/// Running answers of one request that count as ordinary requests. The others get only what no other request needs.
 pub const GUARANTEED_CHOICES: usize = 4;
 /// Prompts that wait for their [prewarming](crate::Task::Prewarm) in one engine, and that a process prepares at once.
 pub const PREWARMS: usize = 8;

@@ -55,7 +55,7 @@ pub struct NodeFacts {
     /// While it refuses requests for lack of slots: the callers with the most requests of that class, and their numbers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub busiest_callers: Vec<(CallerId, u32)>,
-    /// Its [surplus answers](crate::Request::is_surplus), running or waiting. Only a node that sends this lets them yield.
+    /// The running and waiting [surplus answers](crate::Request::is_surplus). Only nodes that send this let them yield.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub surplus_answers: Option<BTreeMap<Class, u32>>,
     /// The node's built-in default of `batch.step_share`.

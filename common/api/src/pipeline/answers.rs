@@ -49,7 +49,7 @@ pub(crate) struct Answers {
     choices: Vec<Choice>,
     /// Number of answers that have been started, in order.
     started: usize,
-    /// Those of them that were refused as surplus, and start again in their turn.
+    /// Started answers that were refused as surplus, and start again in their turn.
     postponed: BTreeSet<usize>,
     starting: FuturesUnordered<BoxFuture<'static, Started>>,
     /// An answer that waits for its continuation.

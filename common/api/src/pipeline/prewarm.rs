@@ -88,7 +88,7 @@ fn next_start(
     let answer_tokens = renderer.count_tokens(&answer)?;
     let mut messages = renderer.messages_of(&request).to_vec();
     messages.push(Message::new("assistant", answer));
-    // These concern only the answer that has ended.
+    // A format and a forced call concern only the answer that has ended.
     (request.output, request.tools.required) = (None, None);
     let with_question = |text: &str| {
         let question = Message::new("user", text);

@@ -19,7 +19,7 @@ const MIN_SYSTEM_PROMPT_SHARE: f64 = 0.99;
 const ANSWER_ROOM: u64 = 64;
 /// Tokens by which a server's rendering of a prompt may differ from the benchmark's.
 const RENDERING_TOLERANCE: u64 = 16;
-/// Outdated tokens from which Pomona prewarms. The replay then pauses, as a user does who reads the answer.
+/// Outdated tokens from which Pomona prewarms. The replay then pauses for the time of reading the answer.
 const PREWARMED_FROM: u64 = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
