@@ -128,7 +128,7 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// A model's vision settings; `None` if it reads text only. Text requests do not ask. Fails with
-    /// [`Failure::too_old_for_images`] or [`Failure::vision_unknown`] if no machine sends them.
+    /// [`Failure::vision_unknown`] if no machine sends them.
     fn vision(
         &self,
         _model: &ModelRecord,

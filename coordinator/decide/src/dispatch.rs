@@ -10,7 +10,7 @@
 //! | order them | [`Search::tries`] |
 //! | list those that may have KV without this coordinator's knowledge | [`Cluster::rendezvous_order`] |
 //! | name a source of KV for each | [`Search::request_for`] |
-//! | if none was asked, say why | [`Cluster::refusal_of_owner`], [`Cluster::restriction`], [`Cluster::refusal_of_images`], [`not_loaded()`] |
+//! | if none was asked, say why | [`Cluster::refusal_of_owner`], [`Cluster::restriction`], [`not_loaded()`] |
 //!
 //! While a job's line runs, [`Cluster::faster_node`] may move it. After the answer,
 //! [`Cluster::standby_targets`] chooses the node for its standby copy.
