@@ -1,6 +1,7 @@
 //! Takes a prewarming only where it costs nothing but idle time, and ends it when that changes.
 
 use pomona_common::Request;
+use pomona_common::protocol::illness::Symptom;
 
 use super::Actor;
 
@@ -30,7 +31,9 @@ impl Actor {
         self.status.is_running_batch() || (!self.prewarms.is_empty() && self.sequences.is_empty())
     }
 
+    /// A slow engine gains most from idle time, and its verdict may last for minutes after a busy moment of its host.
     fn may_prewarm(&self) -> bool {
-        self.illness().is_none() && self.settings.allows_optional_work(&self.shared.machine)
+        let is_failing = self.illness().is_some_and(|illness| illness.symptom == Symptom::Failing);
+        !is_failing && self.settings.allows_optional_work(&self.shared.machine)
     }
 }
