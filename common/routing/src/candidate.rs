@@ -5,6 +5,7 @@ use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, Line, NodeId, ShedLevel};
 
 use crate::affinity::PrefixHit;
+use crate::fitness::Drawbacks;
 
 /// Age of a node's last report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -24,7 +25,7 @@ impl ReportAge {
     }
 }
 
-/// What the health of a node's engine means for one request, in the order of preference.
+/// A node's place among its kind for one request, in the order of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// The request is to show whether the node has recovered, so the node comes first among its kind.
@@ -32,15 +33,15 @@ pub enum Health {
     Well,
     /// Last among its kind.
     Slow,
-    /// Last of all.
-    Unwell,
 }
 
 /// A node that has the model loaded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Candidate {
     pub node: NodeId,
-    pub report_age: ReportAge,
+    pub line: Line,
+    /// The drawbacks for which it is asked last.
+    pub drawbacks: Drawbacks,
     pub health: Health,
     /// Sequences waiting and running there: the reported ones, corrected by this router's own since then.
     pub queued: u32,
@@ -50,10 +51,6 @@ pub struct Candidate {
     pub rivals: u32,
     /// The factor by which people's answers slow batch work there.
     pub slowdown: u32,
-    /// Draining nodes get new work only where no other node can take it.
-    pub draining: bool,
-    /// Likewise for nodes that shed work of this class.
-    pub is_shedding: bool,
     /// Index of its kind of machine in the class's fallback list.
     pub rank: usize,
     /// Whether the node is rented, and the list names rented Macs directly after the rack.
@@ -91,8 +88,7 @@ impl Candidate {
     }
 
     pub fn begins_at_once(&self) -> bool {
-        let is_free = !self.is_shedding && !self.draining && !self.full;
-        is_free && self.health == Health::Well && !self.context.is_poor()
+        self.drawbacks.is_empty() && !self.full && self.health == Health::Well && !self.context.is_poor()
     }
 
     /// The cached prefix that counts for routing: none if the node sheds this class or pauses batch, or if it is full
@@ -145,14 +141,13 @@ impl Candidate {
     }
 
     /// Reasons to ask it last.
-    pub(crate) fn unfit(&self) -> [bool; 5] {
-        let is_unwell = self.health == Health::Unwell;
-        [is_unwell, self.draining, self.is_shedding, self.report_age.is_late(), self.context.is_poor()]
+    pub(crate) fn unfit(&self) -> (Drawbacks, bool) {
+        (self.drawbacks, self.context.is_poor())
     }
 
     /// Whether nothing but its load or a tight context speaks against the node.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.unfit()[..4] == [false; 4] && self.context.refusal().is_none()
+        self.drawbacks.is_empty() && self.context.refusal().is_none()
     }
 
     /// Part of the sort key that precedes load.
@@ -197,14 +192,13 @@ impl Candidate {
     pub(crate) fn idle(id: u128) -> Self {
         Self {
             node: NodeId::from_bits(id),
-            report_age: ReportAge::NOW,
+            line: Line::Lan,
+            drawbacks: Drawbacks::NONE,
             health: Health::Well,
             queued: 0,
             in_flight: 0,
             rivals: 0,
             slowdown: 1,
-            draining: false,
-            is_shedding: false,
             rank: 0,
             follows_rack: false,
             is_personal: false,

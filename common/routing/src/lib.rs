@@ -4,6 +4,7 @@
 pub mod affinity;
 mod candidate;
 pub mod failover;
+mod fitness;
 pub mod handover;
 mod pace;
 mod prompt_memory;
@@ -18,6 +19,7 @@ mod work;
 pub use affinity::{Affinity, Holders, PrefixHashes, PrefixHit};
 pub use candidate::{Candidate, Health, ReportAge};
 pub use failover::{FailoverStream, Next};
+pub use fitness::{Drawback, Drawbacks, Effect, Purpose};
 pub use handover::{Handover, WarmUp};
 pub use prompt_memory::PromptMemory;
 pub use rebalancing::{faster_node, is_clearly_faster};

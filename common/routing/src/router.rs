@@ -26,8 +26,8 @@ pub struct Route {
     pub reason: &'static str,
 }
 
-/// Orders the candidates that can hold a request's prompt, best first. In order of precedence: not unwell, not draining,
-/// not shedding this class, a recent report, room for an answer of usual length, a free slot, the class's order of machine
+/// Orders the candidates that can hold a request's prompt, best first. In order of precedence: the least grave
+/// [drawbacks](crate::Drawback), room for an answer of usual length, a free slot, the class's order of machine
 /// kinds, [health](Health), the earliest expected finish, the longest cached prefix (unless the node is much busier than
 /// others of its kind), the lowest load, room for the longest answer, the conversation's [`Rendezvous`] order.
 ///
@@ -75,14 +75,11 @@ pub fn route(candidates: &[Candidate], request: &Request) -> Vec<Route> {
         .into_iter()
         .map(|(candidate, reason)| Route {
             node: candidate.node,
-            reason: match (alone, candidate.report_age.is_late()) {
-                (true, _) => "the only replica",
-                _ if candidate.health == Health::Unwell => "others refused, and this one is unwell",
-                _ if candidate.health == Health::OnTrial => "a trial of whether it has recovered",
-                _ if candidate.is_shedding => "others refused, and this one sheds work",
-                _ if candidate.draining => "others refused, and this one is drained",
-                (false, true) => "its last report is stale",
-                (false, false) => reason,
+            reason: match candidate.drawbacks.iter().next() {
+                _ if alone => "the only replica",
+                Some(drawback) => drawback.as_str(),
+                None if candidate.health == Health::OnTrial => "a trial of whether it has recovered",
+                None => reason,
             },
         })
         .collect()

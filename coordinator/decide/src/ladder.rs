@@ -20,7 +20,8 @@ mod stress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pomona_common::{MachineRole, ModelName, NodeId, Pools, ShedLevel, Shedding};
+use pomona_common::{Class, MachineRole, ModelName, NodeId, Pools, ShedLevel, Shedding};
+use pomona_routing::Purpose;
 
 pub use signals::NodeSignals;
 pub use standing::{StalledBatch, standing};
@@ -410,29 +411,25 @@ fn room(
     signals: &BTreeMap<NodeId, NodeSignals>,
     now_s: u64,
 ) -> u32 {
-    let takes = |id: &NodeId, other: &NodeSignals| {
-        *id != from && other.free_slots > 0 && is_at_ease(*id, other, state, now_s)
+    let takes = |(id, other): &(&NodeId, &NodeSignals)| {
+        let is_fit = |model| is_fit_for(Purpose::TakesWork(Class::Batch), (**id, other), model, state, now_s);
+        **id != from && node.busy.iter().any(is_fit)
     };
-    let has = |id: &NodeId, other: &NodeSignals| {
-        let mut works = node.busy.iter();
-        works.any(|model| may_have(*id, other, model, state, now_s))
-    };
-    let taking = signals.iter().filter(|(id, other)| takes(id, other) && has(id, other));
-    taking.map(|(_, other)| other.free_slots).sum()
+    signals.iter().filter(takes).map(|(_, other)| other.free_slots).sum()
 }
 
-/// Whether a node that has a model loaded may run batch on it, by its owner, the fallback list and the gates. Limits of
-/// API keys are unknown here: they are checked for each request when it moves.
-fn may_have(id: NodeId, node: &NodeSignals, model: &ModelName, state: &ClusterState, now_s: u64) -> bool {
+/// Whether a node has a model loaded, may run batch on it by its owner and the fallback list, and is fit for a purpose.
+/// Limits of API keys are unknown here: they are checked for each request when it moves.
+fn is_fit_for(
+    purpose: Purpose,
+    (id, node): (NodeId, &NodeSignals),
+    model: &ModelName,
+    state: &ClusterState,
+    now_s: u64,
+) -> bool {
     node.loaded.contains(model)
         && state.rank_for(RequestScope::of_batch(model, &Pools::default(), None), id, node.audience).is_some()
-        && !state.gates.relocates(id, model, now_s)
-}
-
-/// Whether a node takes batch work, as far as its slots allow.
-fn is_at_ease(id: NodeId, node: &NodeSignals, state: &ClusterState, now_s: u64) -> bool {
-    let is_fit = !node.report_age.is_late() && node.facts.illness.is_none();
-    is_fit && !state.sheds(id) && !state.availability(id, now_s).is_draining()
+        && node.drawbacks(id, state, model, now_s).allow(purpose)
 }
 
 /// Whether a person is known to be at a machine with a small power budget.
@@ -450,13 +447,12 @@ fn has_substitutes(
     now_s: u64,
 ) -> bool {
     let is_done_elsewhere = |model: &ModelName| {
-        let stays = |(id, other): &(&NodeId, &NodeSignals)| {
-            may_have(**id, other, model, state, now_s) && !state.availability(**id, now_s).is_draining()
+        let count = |purpose, are_cramped| {
+            let fit =
+                signals.iter().filter(|(id, other)| is_fit_for(purpose, (**id, other), model, state, now_s));
+            fit.filter(|(id, other)| is_cramped(**id, other, state) == are_cramped).count()
         };
-        let all = signals.iter().filter(stays);
-        let (cramped, others): (Vec<_>, Vec<_>) = all.partition(|(id, other)| is_cramped(**id, other, state));
-        let takes_it = |(id, other): &(&NodeId, &NodeSignals)| is_at_ease(**id, other, state, now_s);
-        others.into_iter().filter(takes_it).count() >= cramped.len().max(1)
+        count(Purpose::TakesWork(Class::Batch), false) >= count(Purpose::ReplacesReplica, true).max(1)
     };
     !node.loaded.is_empty() && node.loaded.iter().all(is_done_elsewhere)
 }

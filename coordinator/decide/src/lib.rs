@@ -16,6 +16,7 @@ pub mod coordinators;
 pub mod copy_sources;
 pub mod dispatch;
 mod fallback;
+mod fitness;
 pub mod gates;
 pub mod knob_sets;
 mod kv_transfer;
@@ -40,6 +41,7 @@ pub use batch_command::{BatchCommand, JobEnd, JobOutcome, LostSegments, NewFile,
 pub use command::{Audited, Command};
 pub use coordinators::{MemberChange, Members, next_member_change};
 pub use fallback::RequestScope;
+pub use fitness::Vitals;
 pub use gates::{GateBook, GateWatch, Transition};
 pub use kv_transfer::{KvRefusal, KvTransfer};
 pub use ladder::{Ladder, NodeSignals, STALLED_REASON, StalledBatch, standing};

@@ -10,6 +10,7 @@ use pomona_common::policy::spending::Account;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{Audience, KeyId, ModelName, NodeId};
 use pomona_decide::{ClusterState, JobRecord, JobStatus, Ladder, NodeSignals, RequestScope, planner};
+use pomona_routing::{Drawback, Purpose};
 
 use super::kept_model::kept_model;
 use crate::endpoint::backend::CoordinatorBackend;
@@ -90,7 +91,7 @@ pub(super) fn evident_reason(backend: &CoordinatorBackend, job: &JobRecord) -> O
     let signals = signals(&backend.sessions);
     let obstacles = holders
         .iter()
-        .map(|holder| obstacle(&state, &signals, holder, state.job_origin(job.spec.owner), now_s));
+        .map(|holder| obstacle(&state, &signals, (holder, model), state.job_origin(job.spec.owner), now_s));
     let mut obstacles = obstacles.collect::<Option<Vec<String>>>()?;
     obstacles.truncate(MAX_NAMED_MACHINES);
     Some(obstacles.join("; "))
@@ -114,11 +115,12 @@ pub(crate) fn eligible_nodes(
     let scope = RequestScope::of_batch(model, &pools, state.job_origin(job.spec.owner));
 
     let eligible = backend.sessions.all().into_iter().filter(|(id, connected)| {
+        let drawbacks = state.drawbacks(*id, connected.vitals(model), model, wall_s());
         let snapshot = connected.snapshot();
         let engine = snapshot.report.as_ref().and_then(|report| report.engine.as_ref());
         engine.is_some_and(|engine| engine.models.contains_key(model))
             && state.rank_for(scope, *id, snapshot.audience).is_some()
-            && !state.availability(*id, wall_s()).is_draining()
+            && drawbacks.allow(Purpose::ReplacesReplica)
     });
     Some(eligible.map(|(id, _)| id).collect())
 }
@@ -127,22 +129,26 @@ pub(crate) fn eligible_nodes(
 fn obstacle(
     state: &ClusterState,
     signals: &BTreeMap<NodeId, NodeSignals>,
-    holder: &Reported,
+    (holder, model): (&Reported, &ModelName),
     origin: Option<NodeId>,
     now_s: u64,
 ) -> Option<String> {
-    let (node, name) = (holder.node, &holder.name);
-    if signals.get(&node).is_some_and(|signals| !signals.audience.includes(origin)) {
-        Some(format!("the owner of {name} declined other people's requests (`node.share`)"))
-    } else if state.sheds(node) {
-        let cause = Ladder::present_record(node, signals, state, now_s)?.reason;
-        Some(format!("{name} sheds batch work: {cause}"))
-    } else if state.availability(node, now_s).is_draining() {
-        Some(format!("{name} is draining"))
-    } else {
-        let stalled = holder.stalled_for.filter(|stalled| *stalled >= NOTABLE_STALL)?;
-        let cause = StallCause::describe(signals.get(&node)?.facts.stall_cause);
-        Some(format!("{name} has had no time for batch work for {} s: {cause}", stalled.as_secs()))
+    let (node, name, own) = (holder.node, &holder.name, signals.get(&holder.node)?);
+    if !own.audience.includes(origin) {
+        return Some(format!("the owner of {name} declined other people's requests (`node.share`)"));
+    }
+
+    match own.drawbacks(node, state, model, now_s).bar(Purpose::JobWindow) {
+        Some(drawback @ (Drawback::Shedding | Drawback::Unloading)) => Some(format!(
+            "{name} {drawback}: {}",
+            Ladder::present_record(node, signals, state, now_s)?.reason
+        )),
+        Some(drawback) => Some(format!("{name} {drawback}")),
+        None => {
+            let stalled = holder.stalled_for.filter(|stalled| *stalled >= NOTABLE_STALL)?;
+            let cause = StallCause::describe(own.facts.stall_cause);
+            Some(format!("{name} has had no time for batch work for {} s: {cause}", stalled.as_secs()))
+        }
     }
 }
 

@@ -11,9 +11,9 @@ use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::kv_permit::KvRequest;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{CacheScope, Class, MachineRole, ModelRecord, Request, limits};
+use pomona_common::{CacheScope, Class, MachineRole, ModelName, ModelRecord, Request, limits};
 use pomona_decide::dispatch::{InFlightRequests, RequestKind};
-use pomona_decide::{Presence, presence};
+use pomona_decide::{Presence, Vitals, presence};
 use pomona_link::Session;
 use pomona_routing::ReportAge;
 use tokio::sync::watch;
@@ -108,6 +108,11 @@ impl Connected {
         let mut kill_in = self.kill_in.subscribe();
         // The sender lives as long as `self` does.
         kill_in.wait_for(Option::is_some).await.ok().and_then(|time| *time).unwrap_or_default()
+    }
+
+    pub(crate) fn vitals(&self, model: &ModelName) -> Vitals {
+        let report_age = self.report_age();
+        Vitals::of(&self.snapshot().facts, report_age, model)
     }
 
     /// Requests from this coordinator that run there.

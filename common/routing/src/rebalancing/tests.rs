@@ -1,6 +1,7 @@
 use pomona_common::request::context_fit::ContextFit;
 
 use super::*;
+use crate::Drawback;
 
 const SLOTS: u32 = 32;
 
@@ -87,9 +88,9 @@ fn a_line_stays_between_similar_macs_on_laptops_and_where_moving_gains_nothing()
         ("to a laptop", |scene| scene.fast.is_personal = true),
         ("from a laptop", |scene| scene.slow.is_personal = true),
         ("full", |scene| scene.fast.full = true),
-        ("draining", |scene| scene.fast.draining = true),
-        ("shedding", |scene| scene.fast.is_shedding = true),
-        ("silent", |scene| scene.fast.report_age.age_ms = 60_000),
+        ("draining", |scene| scene.fast.drawbacks = Drawback::Draining.into()),
+        ("shedding", |scene| scene.fast.drawbacks = Drawback::Shedding.into()),
+        ("silent", |scene| scene.fast.drawbacks = Drawback::Late.into()),
         ("a smaller context", |scene| scene.fast.context = ContextFit::Partial),
         ("queued lines go first", |scene| scene.slow.in_flight = 48),
         ("nearly done, behind a long prompt", |scene| {

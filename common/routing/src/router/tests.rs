@@ -2,7 +2,7 @@ use pomona_common::ShedLevel;
 use pomona_common::request::context_fit::ContextFit;
 
 use super::*;
-use crate::{PrefixHit, ReportAge};
+use crate::{Drawback, PrefixHit, ReportAge};
 
 fn idle(id: u128) -> Candidate {
     Candidate::idle(id)
@@ -44,7 +44,11 @@ fn only_batch_migrates_to_other_laptops() {
         assert!(idle(1).is_better(class));
         assert_eq!(personal.is_better(class), class == Class::Batch, "{class}");
     }
-    let unfit: [fn(&mut Candidate); 3] = [|c| c.full = true, |c| c.is_shedding = true, |c| c.draining = true];
+    let unfit: [fn(&mut Candidate); 3] = [
+        |c| c.full = true,
+        |c| c.drawbacks = Drawback::Shedding.into(),
+        |c| c.drawbacks = Drawback::Draining.into(),
+    ];
     for change in unfit {
         let mut one = idle(1);
         change(&mut one);
@@ -124,11 +128,16 @@ fn batch_tolerates_a_longer_rack_queue_for_a_prefix_hit() {
 #[test]
 fn fresh_and_idle_nodes_come_first() {
     let node = |id, age_ms, queued, in_flight| Candidate {
-        report_age: ReportAge { age_ms, ..ReportAge::NOW },
+        drawbacks: [
+            ReportAge { age_ms, ..ReportAge::NOW }.is_late().then_some(Drawback::Late),
+            (id == 5).then_some(Drawback::Draining),
+            (id == 6).then_some(Drawback::Shedding),
+        ]
+        .into_iter()
+        .flatten()
+        .collect(),
         queued,
         in_flight,
-        draining: id == 5,
-        is_shedding: id == 6,
         rank: if id == 7 || id == 8 { 1 } else { 0 },
         is_personal: id == 7 || id == 8,
         full: id == 8 || id == 9,
@@ -160,7 +169,7 @@ fn prefix_affinity_holds_unless_the_node_is_much_busier() {
     assert_eq!(order(&[at(1, 0, 0), at(2, 64, 0), at(3, 512, 2)]), [3, 2, 1]);
     assert_eq!(order(&[at(1, 0, 0), at(2, 64, 0), at(3, 512, 3)]), [2, 1, 3]);
     // Load is compared with nodes that would be asked as soon, not with draining ones.
-    let drained = Candidate { draining: true, ..at(1, 0, 0) };
+    let drained = Candidate { drawbacks: Drawback::Draining.into(), ..at(1, 0, 0) };
     assert_eq!(order(&[drained, at(2, 0, 5), at(3, 512, 7)]), [3, 2, 1]);
 }
 

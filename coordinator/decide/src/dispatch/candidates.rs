@@ -6,10 +6,9 @@ use pomona_common::machine::report::EngineReport;
 use pomona_common::policy::knobs::GUARANTEED_UNMARKED_SLOTS;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{Class, NodeId, Request, Task};
-use pomona_routing::{Candidate, PrefixHit, PromptMemory, ReportAge, hold_back_laptops};
+use pomona_routing::{Candidate, Drawback, PrefixHit, PromptMemory, hold_back_laptops};
 
 use super::cluster::{Cluster, NodeSnapshot};
-use super::illness::health;
 use super::in_flight::InFlightRequests;
 use super::people::{sequences, sequences_but_batch, slowdown_beside_people};
 use crate::batch_slots::batch_slots;
@@ -38,16 +37,17 @@ impl Cluster<'_> {
             if state.is_planned_on(&request.model, node.id)
                 && let Some(rank) = self.rank(request, node)
             {
+                let (drawbacks, health) = self.fitness(request, node, PrefixHit::default());
                 candidates.push(Candidate {
                     node: node.id,
-                    report_age: ReportAge::NOW,
-                    health: health(request, node, PrefixHit::default()),
+                    line: node.report_age.line,
+                    // It may not have reported yet.
+                    drawbacks: drawbacks.without(Drawback::Late),
+                    health,
                     queued: 0,
                     in_flight: 0,
                     rivals: 0,
                     slowdown: 1,
-                    draining: self.is_leaving(request, node),
-                    is_shedding: state.shedding(node.id).shed_level.sheds(request.class),
                     rank,
                     follows_rack: false,
                     is_personal: state.is_personal(node.id),
@@ -98,18 +98,17 @@ impl Cluster<'_> {
 
         let rivals = rivals(engine, node);
         let has_people = rivals > 0 || node.has_had_people;
+        let (drawbacks, health) = self.fitness(request, node, hit.copied().unwrap_or_default());
 
         let candidate = Candidate {
             node: node.id,
-            report_age: node.report_age,
-            health: health(request, node, hit.copied().unwrap_or_default()),
+            line: node.report_age.line,
+            drawbacks,
+            health,
             queued: node.in_flight.estimate_total(of_model),
             in_flight: node.in_flight.total(),
             rivals,
             slowdown: if has_people { slowdown_beside_people(engine) } else { 1 },
-            draining: self.is_leaving(request, node)
-                || state.gates.relocates(node.id, &request.model, self.now_s),
-            is_shedding: shed_level.sheds(request.class),
             rank,
             follows_rack: state.follows_rack(request.class, node.id),
             is_personal: state.is_personal(node.id),
@@ -124,12 +123,6 @@ impl Cluster<'_> {
             return Some(candidate.for_encoding(request.class, reported.saturating_sub(of_model)));
         }
         Some(candidate)
-    }
-
-    /// A stopped model is unloaded only when it is idle, so its node gets work like a draining one.
-    fn is_leaving(&self, request: &Request, node: &NodeSnapshot) -> bool {
-        self.state.availability(node.id, self.now_s).is_draining()
-            || self.state.is_stopped_on(&request.model, node.id)
     }
 
     /// A node's position in the fallback list; `None` if it must not be asked.

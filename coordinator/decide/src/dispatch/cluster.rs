@@ -5,10 +5,11 @@ use std::sync::Arc;
 use pomona_common::machine::report::NodeReport;
 use pomona_common::machine::speed::ModelSpeed;
 use pomona_common::protocol::illness::Illness;
-use pomona_common::{Audience, NodeId, Request};
-use pomona_routing::ReportAge;
+use pomona_common::{Audience, ModelName, NodeId, Request};
+use pomona_routing::{Drawbacks, ReportAge};
 
 use super::in_flight::InFlightRequests;
+use crate::fitness::Vitals;
 use crate::state::ClusterState;
 
 /// The replicated state and the connected nodes at one moment.
@@ -45,6 +46,18 @@ pub struct NodeSnapshot {
     pub speed: Option<ModelSpeed>,
     /// Whether it lacks the version that the request [needs](ClusterState::needs_stored_version).
     pub is_outdated: bool,
+}
+
+impl Cluster<'_> {
+    pub(crate) fn drawbacks(&self, node: &NodeSnapshot, model: &ModelName) -> Drawbacks {
+        let NodeSnapshot { report_age, illness, .. } = *node;
+        self.state.drawbacks(
+            node.id,
+            Vitals { report_age, illness, lacks_room_to_wake: false },
+            model,
+            self.now_s,
+        )
+    }
 }
 
 impl ClusterState {

@@ -26,7 +26,7 @@ impl Cluster<'_> {
             let time = |cached| work.least_time(candidate.speed, &fastest, cached, candidate.rivals);
             let cached = candidate.warm.tokens;
             // An uplink is slower than a prefill.
-            let is_behind_uplink = candidate.follows_rack && candidate.report_age.line == Line::Wan;
+            let is_behind_uplink = candidate.follows_rack && candidate.line == Line::Wan;
             let expected = match self.fetch(request, cached).filter(|_| !is_behind_uplink) {
                 // The current target goes on with the answer until the new one has its KV.
                 _ if request.task.is_warm_up() => time(work.prompt),

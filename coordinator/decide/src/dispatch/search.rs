@@ -2,7 +2,7 @@
 
 use pomona_common::{Class, NodeId, Request, limits};
 use pomona_routing::failover::MAX_FAILOVERS;
-use pomona_routing::{Candidate, Health, Route, route};
+use pomona_routing::{Candidate, Drawback, Health, Route, route};
 
 use super::cluster::Cluster;
 
@@ -25,7 +25,8 @@ impl Search<'_> {
         for candidate in
             candidates.iter_mut().filter(|c| c.health == Health::OnTrial && !self.may_be_trial(c.node))
         {
-            candidate.health = Health::Unwell;
+            candidate.drawbacks = candidate.drawbacks.iter().chain([Drawback::Failing]).collect();
+            candidate.health = Health::Well;
         }
 
         let (avoided, fresh): (Vec<_>, Vec<_>) =
@@ -62,7 +63,8 @@ impl Search<'_> {
 
     fn expects_refusal(self, candidate: &Candidate) -> bool {
         // Nodes that shed load refuse batch requests; other classes only try them last.
-        let sheds_batch = self.request.class == Class::Batch && candidate.is_shedding;
+        let sheds_batch =
+            self.request.class == Class::Batch && candidate.drawbacks.contains(Drawback::Shedding);
         sheds_batch || self.avoid.contains(&candidate.node) || candidate.context.refusal().is_some()
     }
 }

@@ -1,9 +1,9 @@
 //! Chooses the rack machine that gets the standby copy of a turn.
 
 use pomona_common::machine::conditions::Supply;
-use pomona_common::protocol::illness::Symptom;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::{MachineRole, NodeId, Request};
+use pomona_routing::Purpose;
 use pomona_routing::standby::{NoCopy, Turn, has_private_key, refuses_copy};
 
 use super::cluster::{Cluster, NodeSnapshot};
@@ -52,17 +52,15 @@ impl Cluster<'_> {
         if targets.is_empty() { Err(NoCopy::NoTarget) } else { Ok(targets) }
     }
 
-    /// Whether a rack machine could continue the conversation. Load and late reports do not count: they pass, and
-    /// another target would have to write the whole conversation again.
+    /// Whether a rack machine could continue the conversation, whatever its load.
     fn takes_copy(&self, node: &NodeSnapshot, turn: &Request) -> bool {
         let state = self.state;
         // Only an engine with a KV cache reports a context, and only for a loaded model.
         let has_room = node.context.is_some() && ContextFit::of(turn, node.context).refusal().is_none();
         has_room
             && !node.is_outdated
-            && node.illness.is_none_or(|illness| illness.symptom != Symptom::Failing)
+            && self.drawbacks(node, &turn.model).allow(Purpose::StandbyCopy)
             && !is_on_battery(node)
-            && !state.availability(node.id, self.now_s).is_draining()
             && state.rank_for(RequestScope::of(turn), node.id, node.audience).is_some()
     }
 }

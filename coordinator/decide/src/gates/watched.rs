@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{Class, ModelName, NodeId, ShedLevel, Slo};
+use pomona_routing::Purpose;
 
 use super::GateOptions;
 use super::rules::{self, RULES, Remedy, Rule, rule};
@@ -91,11 +92,9 @@ impl Observation<'_> {
         others.any(|(id, other)| {
             other.loaded.contains(model)
                 && other.audience.is_team()
-                && !other.report_age.is_late()
-                && other.facts.illness.is_none()
-                && self.state.shedding(*id).shed_level < ShedLevel::Unload
-                && !self.state.gates.relocates(*id, model, self.now_s)
-                && !self.state.availability(*id, self.now_s).is_draining()
+                && other
+                    .drawbacks(*id, self.state, model, self.now_s)
+                    .allow(Purpose::TakesWork(Class::Interactive))
         })
     }
 }

@@ -9,10 +9,12 @@ use pomona_common::machine::gate_counters::{GateCounters, Speeds};
 use pomona_common::machine::report::{NodeReport, Thermal};
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::unit::Reading;
-use pomona_common::{Audience, Bytes, Class, ModelName, Watts};
-use pomona_routing::ReportAge;
+use pomona_common::{Audience, Bytes, Class, ModelName, NodeId, Watts};
+use pomona_routing::{Drawbacks, ReportAge};
 
 use crate::batch_slots::batch_slots;
+use crate::fitness::Vitals;
+use crate::state::ClusterState;
 
 /// What a node's last report says about its stress and its work.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -70,6 +72,10 @@ pub struct NodeSignals {
 impl NodeSignals {
     /// Part of every text in [`Self::late`]. Stored reasons are recognised by these words.
     pub(crate) const LATE_MARK: &str = "of interactive requests";
+
+    pub fn drawbacks(&self, id: NodeId, state: &ClusterState, model: &ModelName, now_s: u64) -> Drawbacks {
+        state.drawbacks(id, Vitals::of(&self.facts, self.report_age, model), model, now_s)
+    }
 
     /// What the last report says.
     pub fn of(report: &NodeReport, gate_counters: Option<Arc<GateCounters>>, report_age: ReportAge) -> Self {

@@ -144,7 +144,8 @@ impl<'a> Planning<'a> {
     fn other_replicas(&self, site: &Site<'a>, model: &ModelName) -> impl Iterator<Item = &Site<'a>> {
         let is_held = site.holds.contains(model);
         self.holders(model).filter(move |other| {
-            other.id != site.id && other.serves(model) && (!is_held || other.node.loaded.contains(model))
+            let is_ready = !is_held || other.node.loaded.contains(model);
+            other.id != site.id && other.serves(model) && is_ready && other.stands_in(model)
         })
     }
 }

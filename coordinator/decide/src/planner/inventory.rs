@@ -6,6 +6,7 @@ use pomona_common::machine::capacity::{GpuLimit, NodeCapacity, kv_floor};
 use pomona_common::machine::conditions::Supply;
 use pomona_common::machine::report::{ADOPTED_BACKEND, LoadedModel, ModelProgress, NodeReport, Thermal};
 use pomona_common::model_versions::ModelVersions;
+use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::selftest_problem::SelftestEffect;
@@ -13,6 +14,7 @@ use pomona_common::{Audience, MachineRole, ModelName, ModelRecord, NodeId};
 use pomona_routing::ReportAge;
 
 use crate::batch_slots::batch_slots;
+use crate::fitness::Vitals;
 
 pub type Inventory = BTreeMap<NodeId, NodeInventory>;
 
@@ -97,6 +99,7 @@ pub struct NodeInventory {
     /// Whether the machine's user is keeping it busy with a build, a video or a call.
     pub occupied: bool,
     pub report_age: ReportAge,
+    pub illness: Option<Illness>,
 }
 
 /// The data that a coordinator has received over its connection to a node.
@@ -122,6 +125,10 @@ pub struct NodeSessionView<'a> {
 impl NodeInventory {
     pub fn spares_battery(&self, role: MachineRole) -> bool {
         role == MachineRole::Laptop && self.supply == Some(Supply::Battery)
+    }
+
+    pub fn vitals(&self, _model: &ModelName) -> Vitals {
+        Vitals { report_age: self.report_age, illness: self.illness, lacks_room_to_wake: false }
     }
 
     /// Whether a model's weights are in the node's memory now.
@@ -193,6 +200,7 @@ impl NodeInventory {
             low_power: conditions.low_power.value(),
             occupied: works.iter().any(|reading| reading.value() == Some(true)),
             report_age: session.report_age,
+            illness: facts.illness,
         };
         if let Some(capacity) = session.capacity {
             node.apply_capacity(capacity);

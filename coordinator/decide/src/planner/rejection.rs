@@ -3,6 +3,7 @@
 use std::fmt;
 
 use pomona_common::{MachineRole, ModelName};
+use pomona_routing::Drawback;
 
 use crate::copy_sources::CopyWait;
 
@@ -13,8 +14,6 @@ pub enum Rejected {
     Away,
     /// An operator has to approve the node.
     Unapproved,
-    /// The node's latest report is overdue.
-    Suspected,
     /// The node is cordoned: it keeps its models, but gets no new ones.
     Cordoned,
     /// An operator is draining the node.
@@ -94,6 +93,21 @@ pub enum Rejected {
     Pressure(f32),
     /// `pomona stop` has unloaded the model.
     Stopped,
+    /// A drawback for which no command helps.
+    Unfit(Drawback),
+}
+
+impl Rejected {
+    /// The rejection that names a drawback's remedy, if it has one.
+    pub(super) fn for_drawback(drawback: Drawback, lease_ends: bool) -> Self {
+        match drawback {
+            Drawback::Draining if lease_ends => Self::LeaseEnds,
+            Drawback::Draining => Self::Draining,
+            Drawback::Relocating => Self::Relocated,
+            Drawback::Stopped => Self::Stopped,
+            other => Self::Unfit(other),
+        }
+    }
 }
 
 impl fmt::Display for Rejected {
@@ -102,7 +116,7 @@ impl fmt::Display for Rejected {
         match self {
             Rejected::Away => f.write_str("not connected"),
             Rejected::Unapproved => f.write_str("awaits approval: `pomona node approve NODE`"),
-            Rejected::Suspected => f.write_str("its last report is late"),
+            Rejected::Unfit(drawback) => write!(f, "it {drawback}"),
             Rejected::Cordoned => {
                 f.write_str("cordoned, so it gets no new models: `pomona node uncordon` ends that")
             }
@@ -204,7 +218,7 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::NoFolder
         | Rejected::ComputesWrongly
         | Rejected::UnknownMemory
-        | Rejected::Suspected
+        | Rejected::Unfit(_)
         | Rejected::Quarantined
         | Rejected::Relocated => 5,
         Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoDisk { .. } => 6,

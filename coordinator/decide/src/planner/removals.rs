@@ -201,9 +201,8 @@ impl<'a> Planning<'a> {
     /// Number of these nodes that have the model's current version loaded.
     fn answering(&self, ids: &[NodeId], model: &ModelRecord) -> usize {
         let sites = ids.iter().filter_map(|id| self.sites.get(id));
-        let answering =
-            sites.filter(|site| site.node.loaded.contains(&model.name) && !site.is_outdated(model));
-        answering.count()
+        let loaded = sites.filter(|site| site.node.loaded.contains(&model.name) && !site.is_outdated(model));
+        loaded.filter(|site| site.stands_in(&model.name)).count()
     }
 }
 

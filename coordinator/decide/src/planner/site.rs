@@ -10,6 +10,7 @@ use std::rc::Rc;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
+use pomona_routing::{Drawbacks, Purpose};
 
 use crate::copy_sources::CopyWait;
 use crate::planner::inventory::NodeInventory;
@@ -125,6 +126,15 @@ impl<'a> Site<'a> {
     /// model should be evicted for it.
     pub(crate) fn has_given_up(&self, model: &ModelRecord) -> bool {
         self.has_failed(model) || self.node.failed_loads.contains(&model.name)
+    }
+
+    pub(crate) fn drawbacks(&self, model: &ModelName) -> Drawbacks {
+        self.state.drawbacks(self.id, self.node.vitals(model), model, self.now_s)
+    }
+
+    /// Whether this node's replica makes another one unnecessary.
+    pub(crate) fn stands_in(&self, model: &ModelName) -> bool {
+        self.drawbacks(model).allow(Purpose::ReplacesReplica)
     }
 
     /// Whether the model is private and the machine is rented.

@@ -4,6 +4,7 @@ use pomona_common::machine::report::EngineReport;
 use pomona_common::request::context_fit::ContextFit;
 use pomona_common::request::stage::{SharedPrefill, Stage};
 use pomona_common::{Class, Hints, Line, MachineRole, NodeId, Request, Task};
+use pomona_routing::Purpose;
 
 use super::split::{MIN_SHARED_TOKENS, StageNode, StagePlan, StagePrompt, Unshared, plan_stages};
 use crate::dispatch::{Cluster, NodeSnapshot, Search, sequences_but_batch};
@@ -122,12 +123,8 @@ impl Cluster<'_> {
             && !search.avoid.contains(&id);
         let is_able = engine.models.contains_key(&request.model)
             && ContextFit::of(request, node.context).refusal().is_none();
-        let is_free = node.in_flight.but_batch() == 0
-            && !node.report_age.is_late()
-            && node.illness.is_none()
-            && !state.availability(id, self.now_s).is_draining()
-            && !state.gates.relocates(id, &request.model, self.now_s)
-            && !state.shedding(id).shed_level.sheds(Class::Background);
+        let is_free =
+            node.in_flight.but_batch() == 0 && self.drawbacks(node, &request.model).allow(Purpose::Stage);
         (is_allowed && is_able && is_free).then_some(engine)
     }
 }

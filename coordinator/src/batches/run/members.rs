@@ -42,7 +42,7 @@ struct Holder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HolderState {
     Open,
-    /// The holder sheds batch work, drains, or declines the job.
+    /// The holder has a drawback that closes it to jobs, or declines the job.
     Closed,
     NotLoaded,
     Absent,
@@ -151,7 +151,7 @@ impl Members {
             HolderState::Closed
         } else if !inventory.loaded.contains(&model.name) {
             HolderState::NotLoaded
-        } else if state.sheds(node) || state.availability(node, wall_s()).is_draining() {
+        } else if !state.is_open_to_jobs(node, inventory.vitals(&model.name), &model.name, wall_s()) {
             HolderState::Closed
         } else {
             HolderState::Open

@@ -43,15 +43,8 @@ fn capacities(
         let report = connected.snapshot().report.clone()?;
         let engine = report.engine.as_ref();
         let engine = engine.filter(|engine| engine.models.contains_key(model))?;
-        let is_closed = state.shedding(id).shed_level.sheds(Class::Batch)
-            || state.availability(id, now_s).is_draining()
+        let is_closed = !state.is_open_to_jobs(id, connected.vitals(model), model, now_s)
             || !connected.snapshot().audience.includes(origin)
-            || connected.report_age().is_late()
-            || connected
-                .snapshot()
-                .facts
-                .illness
-                .is_some_and(|illness| illness.is_unwell() && !illness.wants_trial)
             || engine.knobs.batch.is_paused();
         let batch = engine.classes.get(&Class::Batch);
         let reported = batch.map_or(0, |batch| batch.running.saturating_add(batch.waiting));

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use pomona_common::{Accounting, Class, ModelName, NodeId, Request, limits};
-use pomona_routing::{Affinity, Candidate, PrefixHashes};
+use pomona_routing::{Affinity, Candidate, Drawback, Drawbacks, PrefixHashes};
 
 /// Nodes whose prefill takes this many times as long as on the fastest free one of their kind are asked later.
 const SLOW_PREFILL_FACTOR: f64 = 1.4;
@@ -61,7 +61,7 @@ impl ByLoad {
             let peers = || group.iter().filter(|other| other.rank == c.rank);
             let mut alike = peers().filter(|other| unfit(other) == unfit(c));
             let is_near = alike.all(|other| load(c) <= load(other) + WARM_SLACK);
-            let free = peers().filter(|other| !other.full && unfit(other) == [false; 4]);
+            let free = peers().filter(|other| !other.full && unfit(other) == (Drawbacks::NONE, false));
             let fastest = free.filter_map(|other| prefill_ms(other)).min_by(f64::total_cmp);
             let times = prefill_ms(c).zip(fastest).map(|(own, least)| own / least);
             (
@@ -97,6 +97,7 @@ fn load(candidate: &Candidate) -> u32 {
     candidate.in_flight.max(candidate.queued)
 }
 
-fn unfit(candidate: &Candidate) -> [bool; 4] {
-    [candidate.draining, candidate.is_shedding, candidate.report_age.is_late(), candidate.context.is_poor()]
+fn unfit(candidate: &Candidate) -> (Drawbacks, bool) {
+    // This router knows no illness.
+    (candidate.drawbacks.without(Drawback::Failing).without(Drawback::Silent), candidate.context.is_poor())
 }

@@ -1,6 +1,7 @@
 //! Explains what limits the speed of a running batch job.
 
 use pomona_common::MachineRole;
+use pomona_routing::Purpose;
 
 use super::backlog::Backlog;
 use crate::batch_slots::lines_of_key;
@@ -75,14 +76,12 @@ impl<'a> Planning<'a> {
             Obstacle::NotAllowed.to_string()
         } else if site.has_failed(model) {
             Obstacle::HasFailed.to_string()
-        } else if site.availability.is_draining() {
-            "it is draining".to_owned()
+        } else if let Some(drawback) = site.drawbacks(&model.name).bar(Purpose::JobWindow) {
+            format!("it {drawback}")
         } else if site.awaits(model) {
             "it is copying the model".to_owned()
         } else if !site.node.loaded.contains(&model.name) {
             "it is loading the model".to_owned()
-        } else if self.state.sheds(site.id) {
-            "it sheds batch work".to_owned()
         } else {
             return None;
         };

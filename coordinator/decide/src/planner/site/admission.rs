@@ -2,6 +2,7 @@
 
 use pomona_common::policy::gate::{Gate, Stage};
 use pomona_common::{MachineRole, ModelRecord};
+use pomona_routing::{Drawback, Purpose};
 
 use super::Site;
 use crate::copy_sources::CopyWait;
@@ -100,26 +101,22 @@ impl Site<'_> {
             // The default policy, `Everywhere`, loads a model only where it is already stored.
             return Err(Rejected::NotCopied);
         }
-        match self.availability {
-            Availability::Open => {}
-            Availability::Cordoned => return Err(Rejected::Cordoned),
-            Availability::Draining { .. } if self.lease_ends => return Err(Rejected::LeaseEnds),
-            Availability::Draining { .. } => return Err(Rejected::Draining),
+        if self.availability == Availability::Cordoned {
+            return Err(Rejected::Cordoned);
         }
         if self.quarantines(&model.name) && !self.unplaced.contains(&model.name) {
             return Err(Rejected::Quarantined);
         }
-        if self.relocates(&model.name, policy) && !self.is_taken_back(model) {
-            return Err(Rejected::Relocated);
-        }
         if !policy.is_in_pool(self.record.role) && !pinned {
             return Err(Rejected::OtherPool(self.record.role));
         }
-        if self.is_stopped(&model.name) {
-            return Err(Rejected::Stopped);
+
+        let mut drawbacks = self.drawbacks(&model.name);
+        if pinned || self.is_taken_back(model) {
+            drawbacks = drawbacks.without(Drawback::Relocating);
         }
-        if self.node.report_age.is_late() {
-            return Err(Rejected::Suspected);
+        if let Some(drawback) = drawbacks.bar(Purpose::NewReplica) {
+            return Err(Rejected::for_drawback(drawback, self.lease_ends));
         }
         if !pinned && self.stored(model).is_none() {
             self.may_copy_now(model).map_err(Rejected::CopyWaits)?;
