@@ -1,5 +1,4 @@
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use super::{Detail, ImageSize, VisionFamily, VisionSpec};
 
@@ -140,7 +139,7 @@ fn any_family() -> impl Strategy<Value = VisionFamily> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 4000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 4000, ..ProptestConfig::default() })]
 
     #[test]
     fn valid_specs_accept_their_own_sizes_and_others_do_not_panic(

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use pomona_common::{KeyId, MachineRole, NodeId};
 use pomona_journal::{Bounds, Journal, Page, read_after};
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use super::*;
@@ -65,7 +64,7 @@ fn records_of_a_batch_count_once_when_two_leaders_add_them() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 40, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
     fn records_count_exactly_once_despite_loss(events in prop::collection::vec((0..9, 0..2usize), 0..60)) {

@@ -13,7 +13,6 @@ use std::time::Duration;
 use pomona_common::Class;
 use pomona_sched::{Refusal, RowCost, WindowCost, budget_for_context};
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use world::{ANSWER, World};
 
@@ -334,7 +333,7 @@ fn take_turn(world: &mut World, conversations: &mut [Conversation], event: &Even
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Every step finds the KV, windows and states of its own tokens, and the budget holds after every change.
     #[test]

@@ -42,6 +42,12 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
+const TURN: Duration = Duration::from_millis(10);
+/// The whole gap between two tokens of an editor, whatever else runs.
+const MAX_EDITOR_WAIT: Duration = Duration::from_millis(350);
+/// The same where a turn may have been long. Its model pays that back, while every other tier earns its share.
+const MAX_EDITOR_WAIT_AFTER_STALL: Duration = Duration::from_secs(2);
+
 fn knobs() -> impl Strategy<Value = EngineKnobs> {
     (1..12u32, 1..6u32, 0..3u32, 1..200u32, 1..=100u32, 1..30u64).prop_map(
         |(total, batch, reserved, chunk, share, kv)| {
@@ -123,7 +129,8 @@ struct World {
     interrupted: BTreeMap<Tier, Vec<SequenceId>>,
     /// The turns of each tier since each decoding interactive sequence last took part in a step. Those of less urgent
     /// tiers count only since the latest step of the most urgent one.
-    unserved: BTreeMap<SequenceId, BTreeMap<Tier, u32>>,
+    unserved: BTreeMap<SequenceId, (Duration, BTreeMap<Tier, u32>)>,
+    max_editor_wait: Duration,
     decisions: u64,
 }
 
@@ -142,6 +149,7 @@ impl World {
             log: Vec::new(),
             interrupted: BTreeMap::new(),
             unserved: BTreeMap::new(),
+            max_editor_wait: MAX_EDITOR_WAIT_AFTER_STALL,
             decisions: 0,
         }
     }
@@ -258,7 +266,7 @@ impl World {
                 return true;
             }
         };
-        self.now += Duration::from_millis(10);
+        self.now += TURN;
         self.decisions += 1;
         self.check_waits(&step);
         for row in &step.rows {
@@ -300,7 +308,7 @@ impl World {
         assert!(prefill <= knobs.class(step.class).prefill_chunk);
     }
 
-    /// Turns take 10 ms. A marked interactive row that decodes waits for at most 250 ms of the other model's steps, and
+    /// A marked interactive row that decodes waits for at most 250 ms of the other model's steps, and
     /// four more for its first tokens. Between two of these, each less urgent tier runs for at most two slices.
     fn check_waits(&mut self, step: &Step) {
         for row in &step.rows {
@@ -308,7 +316,9 @@ impl World {
         }
 
         let is_top = step.tier == Tier::Interactive;
-        for (id, turns) in &mut self.unserved {
+        for (id, (whole_wait, turns)) in &mut self.unserved {
+            *whole_wait += TURN;
+            assert!(*whole_wait <= self.max_editor_wait, "{id} has waited for {whole_wait:?}");
             turns.retain(|tier, _| !is_top || *tier == Tier::Interactive);
             let waited = turns.entry(step.tier).or_default();
             *waited += 1;
@@ -334,7 +344,7 @@ impl World {
                 // The sequence waits for a larger row.
                 self.unserved.remove(&row.id);
             } else if *class == Class::Interactive && !is_unmarked(row.id) {
-                self.unserved.insert(row.id, BTreeMap::new());
+                self.unserved.insert(row.id, (Duration::ZERO, BTreeMap::new()));
             }
             // The KV budget may leave less room than was asked for.
             if *left == 0 || self.scheduler.left(row.id) == 0 {
@@ -357,8 +367,12 @@ proptest! {
     /// Every accepted sequence that is not cancelled ends, whatever else happens: none starves, no cache position is
     /// skipped or repeated, the budget holds after every event.
     #[test]
-    fn every_accepted_request_completes(knobs in knobs(), events in prop::collection::vec(event(), 1..60)) {
+    fn every_accepted_request_completes(knobs in knobs(), mut events in prop::collection::vec(event(), 1..60), has_stalls: bool) {
         let mut world = World::new(knobs);
+        if !has_stalls {
+            events.retain(|event| !matches!(event, Event::Advance(_)));
+            world.max_editor_wait = MAX_EDITOR_WAIT;
+        }
         for event in &events {
             world.apply(event);
         }
