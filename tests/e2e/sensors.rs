@@ -35,7 +35,8 @@ fn a_laptops_budget_and_heat_come_from_its_script() {
     let mut laptop = started(&json!({ "has_battery": true }), "echo");
     assert_eq!(own_node(&laptop)["role"], "laptop");
 
-    for (chip, budget_watts) in [("Apple M1 (Virtual)", 8.0), (sensors::LARGE_CHIP, 45.0), ("Apple M4", 8.0)]
+    for (chip, budget_watts) in
+        [("Apple M1 (Virtual)", 14.0), (sensors::LARGE_CHIP, 45.0), ("Apple M4", 14.0)]
     {
         laptop.script_sensors(&json!({ "has_battery": true, "chip": chip }));
         eventually("the budget is the chip's", SOON, || {

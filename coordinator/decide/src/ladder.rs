@@ -20,6 +20,7 @@ mod stress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pomona_common::machine::chip::Tier;
 use pomona_common::{Class, MachineRole, ModelName, NodeId, Pools, ShedLevel, Shedding};
 use pomona_routing::Purpose;
 
@@ -28,7 +29,7 @@ pub use standing::{StalledBatch, standing};
 
 use crate::command::Command;
 use crate::fallback::RequestScope;
-use crate::records::offload::ShedRecord;
+use crate::records::offload::{Comfort, ShedRecord};
 use crate::smoothing::{Ewma, Sustained};
 use crate::state::ClusterState;
 use stress::{LITTLE_COMFORT, Limits, PreviousVerdict, Stress, stress};
@@ -432,10 +433,13 @@ fn is_fit_for(
         && node.drawbacks(id, state, model, now_s).allow(purpose)
 }
 
-/// Whether a person is known to be at a machine with a small power budget.
+/// Whether a person is known to be at a machine that may have no fan, or whose owner has set a small power budget.
+/// Without a fan, the heat that batch adds slows down the person's requests for minutes.
 fn is_cramped(id: NodeId, node: &NodeSignals, state: &ClusterState) -> bool {
+    let is_usual = state.offload.comfort.get(&id).is_none_or(|comfort| *comfort == Comfort::Usual);
+    let may_lack_fan = is_usual && Tier::of(&node.chip) == Some(Tier::Base);
     let comfort = state.comfort(id, &node.chip).filter(|_| node.is_attended);
-    comfort.is_some_and(|comfort| comfort < LITTLE_COMFORT)
+    comfort.is_some_and(|comfort| may_lack_fan || comfort < LITTLE_COMFORT)
 }
 
 /// Whether batch can do without a node with a small power budget: for each of its models, at least as many other nodes

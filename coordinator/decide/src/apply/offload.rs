@@ -92,8 +92,8 @@ mod tests {
         let watts = |state: &ClusterState, chip| state.comfort(node, chip).map(Watts::get);
         assert_eq!(watts(&state, "Apple M4 Max"), Some(45.0));
         assert_eq!(watts(&state, "Apple M5 Pro"), Some(35.0));
-        assert_eq!(watts(&state, "Apple M3"), Some(8.0));
-        assert_eq!(watts(&state, "Apple A18 Pro"), Some(8.0));
+        assert_eq!(watts(&state, "Apple M3"), Some(14.0));
+        assert_eq!(watts(&state, "Apple A18 Pro"), Some(14.0));
         assert_eq!(set_comfort(&mut state, node, Comfort::Watts(30)), Reply::Done);
         assert_eq!(set_comfort(&mut state, node, Comfort::Watts(30)), Reply::Unchanged);
         assert_eq!(watts(&state, "Apple M4 Max"), Some(30.0));

@@ -18,9 +18,7 @@ const THROTTLED_PERCENT: u32 = 80;
 /// Percentage above which it no longer does.
 const THROTTLED_CLEAR_PERCENT: u32 = 88;
 
-/// Below this power budget, a screen and the person's own requests leave batch next to nothing: a sixth of the time on
-/// a MacBook Air, which has no fan. The heat that batch adds slows down the person's requests for minutes: in the
-/// simulated day (`sim day`) Airs made 1 % of the tokens and had 75 % of the missed minutes.
+/// Below this power budget, a screen and the person's own requests leave batch next to nothing.
 pub(super) const LITTLE_COMFORT: Watts = Watts(10.0);
 
 /// Separates the causes in a stored reason.

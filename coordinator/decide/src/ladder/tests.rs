@@ -408,7 +408,7 @@ fn an_attended_fanless_laptop_takes_no_batch() {
     world.run(61);
     assert_eq!(world.shed_level(0), ShedLevel::MoveRunning);
     let why = world.steps.first().map(|(.., why)| why.as_str());
-    assert!(why.is_some_and(|why| why.contains("budget of 8 W")), "{why:?}");
+    assert!(why.is_some_and(|why| why.contains("budget of 14 W")), "{why:?}");
     // Work that no other node takes goes on at its own pace.
     for i in 1..3 {
         world.node(i).free_slots = 0;
@@ -449,4 +449,22 @@ fn an_attended_fanless_laptop_takes_no_batch() {
     world.node(2).is_attended = false;
     world.run(60);
     assert_eq!([0, 1, 2].map(|i| world.shed_level(i)), [ShedLevel::Hold, ShedLevel::Hold, ShedLevel::Normal]);
+}
+
+#[test]
+fn an_owners_own_budget_counts_as_fanless_only_below_10_watts() {
+    for (comfort, shed_level) in [
+        (Comfort::Usual, ShedLevel::Hold),
+        (Comfort::Watts(9), ShedLevel::Hold),
+        (Comfort::Watts(10), ShedLevel::Normal),
+        (Comfort::Watts(14), ShedLevel::Normal),
+    ] {
+        let mut world = World::new(2, 0);
+        let id = *world.state.nodes.keys().next().unwrap();
+        world.state.offload.comfort.insert(id, comfort);
+        let node = world.node(0);
+        (node.chip, node.is_attended, node.power) = ("Apple M4".into(), true, Reading::Measured(Watts(7.3)));
+        world.run(120);
+        assert_eq!(world.shed_level(0), shed_level, "{comfort:?}");
+    }
 }

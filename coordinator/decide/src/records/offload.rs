@@ -42,10 +42,9 @@ pub enum Comfort {
 }
 
 /// Watts of the whole machine below which the fans of a laptop stay quiet. None for machines in a rack.
-/// Estimates of ours, not measured: chassis with a Max or Ultra chip have the largest coolers; base chips
-/// come without a fan as well, and what heat is left in its shell slows the chip down for its person at their next
-/// build (`tests/sim/macs.toml`; half of the sustained power that is estimated there). `pomona node comfort` says
-/// otherwise.
+/// Estimates of ours, not measured: chassis with a Max or Ultra chip have the largest coolers. Base chips come without
+/// a fan as well. Their budget is the sustained power of `tests/sim/macs.toml`, so that batch aims above a bright, idle
+/// screen, and below the power at which the chip throttles. `pomona node comfort` says otherwise.
 pub fn usual_comfort(role: MachineRole, chip: &str) -> Option<Watts> {
     if role != MachineRole::Laptop {
         return None;
@@ -53,6 +52,6 @@ pub fn usual_comfort(role: MachineRole, chip: &str) -> Option<Watts> {
     Some(Watts(match Tier::of(chip) {
         None | Some(Tier::Max | Tier::Ultra) => 45.0,
         Some(Tier::Pro) => 35.0,
-        Some(Tier::Base) => 8.0,
+        Some(Tier::Base) => 14.0,
     }))
 }
