@@ -17,7 +17,7 @@ pub struct Capacity {
     pub slots: Option<u32>,
     /// Whether the server is Ollama, which drops old messages instead of refusing a long prompt.
     pub is_ollama: bool,
-    /// Whether the slots share that context by default, as in llama-server and LM Studio. When it is full, all running
+    /// Whether the slots share that context by default, as with llama.cpp, also in LM Studio. When it is full, all running
     /// answers abort (llama.cpp#16736).
     pub is_shared: bool,
 }
@@ -98,12 +98,19 @@ fn of_ollama(running: &Value, model: &str) -> Option<Capacity> {
 
 fn of_lm_studio(listed: &Value, model: &str) -> Option<Capacity> {
     let mut models = listed["models"].as_array()?.iter();
-    let instance = models.find_map(|one| find(&one["loaded_instances"], "id", model))?;
-    with_shared_context(&instance["config"]["context_length"], &instance["config"]["parallel"])
+    let (entry, instance) =
+        models.find_map(|one| Some((one, find(&one["loaded_instances"], "id", model)?)))?;
+    in_lm_studio(&entry["format"], &instance["config"]["context_length"], &instance["config"]["parallel"])
 }
 
 fn of_older_lm_studio(listed: &Value, model: &str) -> Option<Capacity> {
-    with_shared_context(&find(&listed["data"], "id", model)?["loaded_context_length"], &Value::Null)
+    let entry = find(&listed["data"], "id", model)?;
+    in_lm_studio(&entry["compatibility_type"], &entry["loaded_context_length"], &Value::Null)
+}
+
+/// LM Studio's MLX engine gives each sequence the whole context.
+fn in_lm_studio(format: &Value, context: &Value, slots: &Value) -> Option<Capacity> {
+    if format == "mlx" { with_context(context, slots) } else { with_shared_context(context, slots) }
 }
 
 /// vLLM's field, or llama-server's.
@@ -160,6 +167,18 @@ mod tests {
             let read = read(&document, "m").unwrap();
             assert_eq!((read.context, read.slots, read.is_ollama), expected, "{path}");
             assert_eq!(read.is_shared, !["/api/ps", "/v1/models"].contains(&path), "{path}");
+        }
+    }
+
+    #[test]
+    fn only_lm_studios_mlx_models_share_no_context() {
+        let instance = json!({"id": "m", "config": {"context_length": 4096, "parallel": 4}});
+        for (format, is_shared) in [("mlx", false), ("gguf", true)] {
+            let listed = json!({"models": [{"format": format, "loaded_instances": [instance]}]});
+            assert_eq!(of_lm_studio(&listed, "m").unwrap().is_shared, is_shared);
+            let older =
+                json!({"data": [{"id": "m", "compatibility_type": format, "loaded_context_length": 8192}]});
+            assert_eq!(of_older_lm_studio(&older, "m").unwrap().is_shared, is_shared);
         }
     }
 

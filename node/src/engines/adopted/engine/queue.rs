@@ -41,12 +41,14 @@ pub(super) struct TakenSlot {
     class: Class,
     caller: CallerId,
     room: Room,
+    in_use: Room,
 }
 
 impl TakenSlot {
     pub(super) fn of(job: &Job) -> Self {
         let (request, room) = (&job.request, job.room.after(job.texts));
-        Self { model: request.model.clone(), class: request.class, caller: request.caller(), room }
+        let in_use = Room::in_use(&job.text, job.texts);
+        Self { model: request.model.clone(), class: request.class, caller: request.caller(), room, in_use }
     }
 }
 
@@ -154,7 +156,8 @@ enum Fit {
 fn fit(job: &Job, running: &[TakenSlot], slots: Slots) -> Fit {
     let beside = running.iter().filter(|one| one.model == job.request.model);
     let has_people = slots.others > 0 || beside.clone().any(|one| one.class != Class::Batch);
-    let rooms: Vec<Room> = beside.map(|one| one.room).collect();
+    let rooms: Vec<Room> =
+        beside.map(|one| if job.request.is_editors() { one.in_use } else { one.room }).collect();
 
     let fits = match (job.request.class, slots.shared_context) {
         (Class::Batch, _) if job.room == Room::Alone && has_people => return Fit::StandsAside,
@@ -232,9 +235,10 @@ mod tests {
 
     #[test]
     fn a_request_that_waits_for_room_is_overtaken_only_on_other_servers() {
-        let sized = |model, class, prompt| Job {
-            room: Room::Tokens { prompt, answer: 0 },
-            ..job(model, class).unwrap()
+        let sized = |model, class, prompt: u32| {
+            let mut job = job(model, class).unwrap();
+            (job.room, job.text.prompt_tokens) = (Room::Tokens { prompt, answer: 0 }, prompt * 3 / 4);
+            job
         };
         let slots = |_: &ModelName| Slots { all: 4, others: 0, shared_context: Some(1000) };
         let (knobs, mut queue) = (EngineKnobs::default(), Queue::default());
@@ -246,6 +250,34 @@ mod tests {
         let running = [TakenSlot::of(&sized("a", Class::Interactive, 600))];
         let mut next = |running| queue.next(&knobs, running, slots).map(|(sequence, _)| sequence);
         assert_eq!([next(&running[..]), next(&running[..]), next(&[])], [Some(4), None, Some(1)]);
+    }
+
+    #[test]
+    fn only_an_editor_counts_what_others_hold_instead_of_their_limits() {
+        let sized = |class, class_reason, (prompt_tokens, max_tokens), texts| {
+            let mut job = job("a", class).unwrap();
+            (job.text.prompt_tokens, job.text.max_tokens) = (prompt_tokens, max_tokens);
+            job.request.class_reason = class_reason;
+            Job { room: Room::of(&job.text, 8192), texts, ..job }
+        };
+        let editor = job("a", Class::Interactive).unwrap().request.class_reason;
+
+        for (class, reason, (running, generated), starts) in [
+            (Class::Interactive, editor, ((100, 8000), 200), true),
+            (Class::Interactive, editor, ((5400, 1024), 300), true),
+            (Class::Interactive, editor, ((100, 8000), 7800), false),
+            (Class::Interactive, ClassReason::Default, ((100, 8000), 200), false),
+            (Class::Batch, editor, ((100, 8000), 200), false),
+        ] {
+            let mut queue = Queue([(0, sized(class, reason, (150, 64), 0))].into());
+            let running = [TakenSlot::of(&sized(Class::Batch, editor, running, generated))];
+            let slots = |_: &ModelName| Slots { all: 4, others: 0, shared_context: Some(8192) };
+            assert_eq!(
+                queue.next(&EngineKnobs::default(), &running, slots).is_some(),
+                starts,
+                "{class}, {generated}"
+            );
+        }
     }
 
     #[test]

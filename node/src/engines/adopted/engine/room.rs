@@ -9,6 +9,8 @@ use serde::de::IgnoredAny;
 /// Room for an answer without a stated limit: this many tokens, but at most that part of the context.
 const OPEN_ANSWER_TOKENS: u32 = 512;
 const OPEN_ANSWER_DIVISOR: u32 = 8;
+/// Tokens that another answer gains during an editor's.
+const EDITOR_MARGIN_TOKENS: u32 = 128;
 /// More than a server's queue and slots hold.
 const MAX_SUSPECTS: usize = 1024;
 
@@ -29,8 +31,14 @@ impl Room {
         } else {
             OPEN_ANSWER_TOKENS.min(context / OPEN_ANSWER_DIVISOR)
         };
-        // The estimate assumes four bytes for a token, and code has about three.
-        Self::Tokens { prompt: text.prompt_tokens.saturating_add(text.prompt_tokens / 3), answer }
+        Self::Tokens { prompt: prompt_tokens(text), answer }
+    }
+
+    /// The room of a running request until an editor's answer beside it has ended. That is short, so a limit of
+    /// thousands of tokens is far from being reached by then.
+    pub(super) fn in_use(text: &TextRequest, generated: u32) -> Self {
+        let answer = generated.saturating_add(EDITOR_MARGIN_TOKENS).min(text.max_tokens);
+        Self::Tokens { prompt: prompt_tokens(text), answer }
     }
 
     /// The room of a running request whose answer has so many tokens by now.
@@ -50,6 +58,11 @@ impl Room {
         let total: Option<u64> = running.iter().chain([&self]).map(tokens).sum();
         running.is_empty() || total.is_some_and(|total| shared_context.is_none_or(|all| total <= all.into()))
     }
+}
+
+/// The request's estimate assumes four bytes for a token, and code has about three.
+fn prompt_tokens(text: &TextRequest) -> u32 {
+    text.prompt_tokens.saturating_add(text.prompt_tokens / 3)
 }
 
 /// Without a client's limit, `max_tokens` is the model's context, and the body has none.
