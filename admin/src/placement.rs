@@ -19,7 +19,7 @@ pub const MOVES: Endpoint<(), Moves> = Endpoint::get("/admin/v1/plan/moves", Acc
 pub const EXPLAIN: Endpoint<(), Explanation, 1> =
     Endpoint::get("/admin/v1/plan/explain/{*name}", Access::Member);
 /// Changes a model's policy.
-pub const CHANGE_POLICY: Endpoint<PolicyChange, Changed, 1> =
+pub const CHANGE_POLICY: Endpoint<PolicyChange, PolicySet, 1> =
     Endpoint::patch("/admin/v1/models/{*name}", Access::Operator);
 /// Keeps a model off clouds and rented machines, or ends that.
 pub const SET_PRIVATE: Endpoint<Privacy, Withdrawal<Changed>, 1> =
@@ -73,6 +73,18 @@ pub struct PlannedModel {
     pub holders: Vec<Holder>,
     /// Why no node holds it, if so.
     pub unplaced: Option<String>,
+    /// For each pin that the plan does not meet: its node, and why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unmet_pins: Vec<NodeVerdict>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicySet {
+    /// False if the model had that policy already.
+    pub changed: bool,
+    /// Names of the laptops that hold the model, and that its pools now leave out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unloading_laptops: Vec<String>,
 }
 
 /// A node that is planned to hold a model.

@@ -104,6 +104,11 @@ pub enum Failure {
     /// The node cannot tell yet whether a model of this name exists. Never sent to a peer.
     #[error("this machine does not know the model `{model}` yet: {detail}")]
     NodeNotReady { model: String, detail: String },
+    /// The endpoint refuses a prompt that has crashed engines on two Macs. Never sent to a peer.
+    #[error(
+        "this prompt has crashed the engines of two Macs, so it is refused for {minutes} min: change it, and see `pomona logs` on those Macs"
+    )]
+    CrashesEngines { minutes: u32 },
 }
 
 /// The refusal of a request by a [temporary limit](crate::machine::gpu_limits).
@@ -145,6 +150,9 @@ pub const ADOPTED_SERVER: &str = "the server of this model";
 /// Marks a [`Failure::Internal`] as the end of a spoiled answer. Every peer knows that variant, and none resumes from it.
 const SPOILED_ANSWER: &str =
     "the model's weights were found spoiled during this answer, so it may be wrong; send the request again";
+
+/// Marks a [`Failure::Internal`] as the loss of engines for which the request is the only suspect, likewise.
+const SUSPECTED_PROMPT: &str = "the engine stopped at each attempt of this prompt";
 
 /// Stable codes of invalid requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,6 +233,11 @@ impl Failure {
         matches!(self, Failure::Internal { detail } if detail == SPOILED_ANSWER)
     }
 
+    /// The end of a request at which a healthy engine crashed again and again. Its endpoint counts the Mac.
+    pub fn suspected_prompt() -> Self {
+        Failure::internal(SUSPECTED_PROMPT)
+    }
+
     /// No machine can say at the moment whether a model sees.
     pub fn vision_unknown(model: &ModelName) -> Self {
         Failure::not_loaded(model, "no node has said whether it reads images; try again")
@@ -265,6 +278,7 @@ impl Failure {
             | Failure::DeviceFailed { .. }
             | Failure::SlowReader
             | Failure::BadAnswer(_)
+            | Failure::CrashesEngines { .. }
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,
         }
@@ -311,6 +325,7 @@ impl Failure {
             | Failure::SlowReader
             | Failure::GpuLimited(_)
             | Failure::BadAnswer(_)
+            | Failure::CrashesEngines { .. }
             | Failure::Internal { .. }
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,

@@ -214,6 +214,9 @@ pub struct Hints {
     /// The request has left a silent engine, and has had no token since. It may be the cause, so it leaves no other.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_left_silent_engine: bool,
+    /// Nodes whose engines ended an earlier attempt of this prompt. They are asked last.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lost_on: Vec<NodeId>,
     /// For a request that leaves a silent engine: the time until that engine's kill. A slower prefill is no better.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefill_within_ms: Option<u32>,
@@ -227,6 +230,11 @@ impl Hints {
     pub fn allow(&self, node: NodeId) -> bool {
         !self.excluded.contains(&node) && (self.only_nodes.is_empty() || self.only_nodes.contains(&node))
     }
+}
+
+/// Length of the common prefix of two token lists.
+pub fn common_prefix(a: &[u32], b: &[u32]) -> u32 {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count() as u32
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -18,7 +18,8 @@ use pomona_cluster_config::Config;
 use pomona_common::request::stage::SharedPrefill;
 use pomona_common::{Failure, ModelName, NodeId, Request, ShedLevel, StateFolder, Task, TextRequest};
 use pomona_decide::dispatch::{
-    Cluster, KvSource, NodeSnapshot, Search, is_handover, not_loaded, waits_for_replica,
+    Cluster, KvSource, NodeSnapshot, Search, is_handover, needs_further_replica, not_loaded,
+    waits_for_replica,
 };
 use pomona_decide::{ClusterState, Command, plan};
 use pomona_dispatch::{GrantedStream, Targets, Waiting, fails_everywhere, soonest_retry};
@@ -28,6 +29,7 @@ use tokio::sync::Semaphore;
 
 use crate::activity::recent::Moves;
 use crate::dispatch::clouds::Clouds;
+use crate::dispatch::switches::Room;
 use crate::nodes::connected::InFlight;
 use crate::nodes::inventory::{inventory, is_stale};
 use crate::nodes::sessions::Sessions;
@@ -243,6 +245,7 @@ impl Dispatcher {
                     report,
                     report_age: connected.report_age(),
                     illness: reported.facts.illness,
+                    lacks_room_to_wake: reported.facts.without_room_to_wake.contains(model),
                     in_flight: connected.in_flight(),
                     just_ended: connected.just_ended(),
                     surplus_answers: reported.surplus_answers(request.class).unwrap_or(0),
@@ -265,6 +268,11 @@ impl Dispatcher {
         let mut found = self.worth_asking_now(search, hashes);
         let fits = found.iter().flatten().any(|candidate| candidate.context.refusal().is_none());
         if !fits && self.resume_if_unserved(search.request).await {
+            found = self.worth_asking_now(search, hashes);
+        }
+        if found.as_deref().is_some_and(|found| needs_further_replica(search.request, found))
+            && self.make_room(search.request).await == Room::Made
+        {
             found = self.worth_asking_now(search, hashes);
         }
         if let Some(candidates) = found {

@@ -1,4 +1,4 @@
-//! Small files that are written atomically, and readable by their owner only.
+//! Small files that are written atomically, and readable by their owner only. Changes leave the runtime's thread.
 
 use std::fs;
 use std::io;
@@ -8,9 +8,11 @@ use pomona_common::durable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::blocking::in_place;
+
 /// Removes a file or folder that may not be there.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    let removed = in_place(|| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) });
     removed.or_else(|error| match error.kind() {
         io::ErrorKind::NotFound => Ok(()),
         _ => Err(error),
@@ -19,12 +21,12 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 
 /// Writes a value as JSON, whole or not at all.
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    durable::write(path, serde_json::to_string(value).map_err(io::Error::from)?)
+    in_place(|| durable::write(path, serde_json::to_string(value)?))
 }
 
 /// The same without `fsync`, for a file that may change every second and means nothing after a restart.
 pub(crate) fn write_json_unsynced(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    durable::write_unsynced(path, serde_json::to_vec(value)?)
+    in_place(|| durable::write_unsynced(path, serde_json::to_vec(value)?))
 }
 
 /// Reads such a value. A missing or damaged one is the default: coordinators send it again.

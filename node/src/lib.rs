@@ -2,6 +2,7 @@
 //! second, follows its target, and serves `/v1` on loopback, with or without a coordinator.
 #![forbid(unsafe_code)]
 
+mod blocking;
 mod cluster;
 mod endpoint;
 mod engines;

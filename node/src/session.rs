@@ -28,6 +28,7 @@ use tokio::task::JoinSet;
 
 use self::requests::Requests;
 use self::saved_instructions::SavedInstructions;
+use crate::blocking::{BackgroundWrites, in_place};
 use crate::cluster::coordinators::{Coordinators, SessionGuard};
 use crate::cluster::credentials::Credentials;
 use crate::cluster::instructions::Instructed;
@@ -60,6 +61,8 @@ pub(crate) struct SessionContext {
     pub(crate) name: String,
     pub(crate) instance: u64,
     pub(crate) credentials: Arc<Credentials>,
+    pub(crate) certificate_writes: BackgroundWrites,
+    pub(crate) address_writes: BackgroundWrites,
     /// Held while an expired certificate is renewed.
     pub(crate) renewing: tokio::sync::Mutex<()>,
     pub(crate) requests: Arc<Requests>,
@@ -247,7 +250,8 @@ impl SessionContext {
                 message = receive.next::<CoordinatorMessage>() => match message? {
                     Some(CoordinatorMessage::Renewed { certificate }) => {
                         renewed = Some(pomona_clocks::wall());
-                        self.save_certificate(certificate);
+                        let credentials = self.credentials.clone();
+                        self.certificate_writes.submit(move || save_certificate(&credentials, certificate));
                     }
                     Some(message) => {
                         let is_of_keys = matches!(message, CoordinatorMessage::Keys { .. } | CoordinatorMessage::Key { .. });
@@ -346,6 +350,7 @@ impl SessionContext {
         facts.revived_keys = self.keys.revived();
         facts.plain_http_port = self.plain_http_port;
         facts.has_battery = self.supervisor.battery();
+        facts.without_room_to_wake = self.supervisor.without_room_to_wake();
         facts.folder_problem = self.store.folder_problem();
         self.fetcher.add_facts(&mut facts);
         facts
@@ -398,24 +403,18 @@ impl SessionContext {
         let certificate = renew::renew(address, &identity).await?;
         tracing::info!(%address, "renewed an expired certificate");
         let renewed = identity.with_certificate(certificate.clone());
-        self.save_certificate(certificate);
+        in_place(|| save_certificate(&self.credentials, certificate));
         Ok(renewed)
-    }
-
-    fn save_certificate(&self, certificate: String) {
-        if let Err(error) = self.credentials.renewed(certificate) {
-            tracing::error!(%error, "failed to save the renewed certificate: check the disk");
-        }
     }
 
     /// Free space for models, if it differs enough from the value that was sent last.
     fn disk_update(&self, sent_free_bytes: &mut Option<u64>) -> Option<NodeMessage> {
         // Partial downloads count as free space, because the planner reserves the full model size.
-        let disk = pomona_probe::disk_free(self.store.folder())?;
+        let disk = self.store.space()?;
         // An encrypted volume reports its size limit, but it grows on the disk beneath.
         let beneath = self.vault.disk().and_then(pomona_probe::disk_free);
         let free_bytes =
-            beneath.map_or(disk, |beneath| disk.min(beneath)) + self.store.partial_download_bytes();
+            beneath.map_or(disk.free_bytes, |beneath| disk.free_bytes.min(beneath)) + disk.partial_bytes;
         if sent_free_bytes.is_some_and(|sent| sent.abs_diff(free_bytes) < MIN_DISK_CHANGE_BYTES) {
             return None;
         }
@@ -462,11 +461,14 @@ impl SessionContext {
             // Handled where they are expected.
             CoordinatorMessage::Welcome { .. } | CoordinatorMessage::Renewed { .. } => {}
             CoordinatorMessage::Coordinators(list) => {
-                if let Err(error) = self.credentials.keep_coordinators(&list) {
-                    tracing::error!(%error, "failed to save the coordinators' addresses: check the disk");
-                }
                 coordinators.learn_cluster(&list);
                 self.keys.learn_coordinators(&list);
+                let credentials = self.credentials.clone();
+                self.address_writes.submit(move || {
+                    if let Err(error) = credentials.keep_coordinators(&list) {
+                        tracing::error!(%error, "failed to save the coordinators' addresses: check the disk");
+                    }
+                });
             }
             CoordinatorMessage::Catalogue { applied, models } => {
                 coordinators.learn_catalogue(session.peer().role, applied, models);
@@ -520,6 +522,12 @@ impl SessionContext {
                 self.supervisor.follow(target).await;
             }
         }
+    }
+}
+
+fn save_certificate(credentials: &Credentials, certificate: String) {
+    if let Err(error) = credentials.renewed(certificate) {
+        tracing::error!(%error, "failed to save the renewed certificate: check the disk");
     }
 }
 

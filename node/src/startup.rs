@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::sharing::Sharing;
+use crate::blocking::BackgroundWrites;
 use crate::cluster::coordinators::Coordinators;
 use crate::cluster::credentials::Credentials;
 use crate::cluster::instructions::Instructed;
@@ -294,6 +295,8 @@ impl Services {
             name: self.name,
             instance: self.state.instance,
             credentials,
+            certificate_writes: BackgroundWrites::default(),
+            address_writes: BackgroundWrites::default(),
             renewing: tokio::sync::Mutex::default(),
             requests,
             store: self.store,

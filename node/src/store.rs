@@ -7,13 +7,13 @@ pub(crate) mod hub_origin;
 mod next_version;
 pub(crate) mod record;
 mod settings;
+mod space;
 mod unpublished;
 pub(crate) mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -38,6 +38,7 @@ pub use self::next_version::{is_being_promoted, next_folder};
 pub use self::record::recorded;
 use self::record::{MANIFEST, Records, write_manifest};
 use self::settings::{SettingsByVersion, VersionSettings};
+use self::space::Space;
 
 /// How often the directory is looked at: a pull by another process appears within this time.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -62,6 +63,7 @@ pub struct Store {
     hub_models: Arc<Mutex<BTreeSet<ModelName>>>,
     unpublished: Arc<unpublished::Unpublished>,
     folder_problem: Arc<Mutex<Option<FolderProblem>>>,
+    space: Arc<Mutex<Option<Space>>>,
 }
 
 type Manifests = BTreeMap<ModelName, (Option<SystemTime>, Arc<Manifest>)>;
@@ -107,6 +109,7 @@ impl Store {
             hub_models: Arc::default(),
             unpublished: Arc::default(),
             folder_problem: Arc::default(),
+            space: Arc::default(),
         };
         let scanning = store.clone();
         tasks.spawn(async move {
@@ -150,6 +153,8 @@ impl Store {
         let found = rescan(&self.folder, &known, &self.records);
         self.settings.update(&self.folder, &found, &self.records);
         self.read_origins(&found);
+        let space = Space::of(&self.folder);
+        *self.space.lock() = space;
         // Readers must never see the list of an unusable folder without its problem.
         if folder_problem.is_some() {
             self.folder_problem.lock().clone_from(&folder_problem);
@@ -232,7 +237,9 @@ impl Store {
     /// The folder with exactly the files of a version. `None` until a scan has noticed a change.
     pub(crate) fn folder_of(&self, record: &ModelRecord) -> Option<PathBuf> {
         let folders = [self.path(&record.name), next_folder(&self.folder, &record.name)];
-        folders.into_iter().find(|folder| self.records.has_files_of(folder, record))
+        crate::blocking::in_place(|| {
+            folders.into_iter().find(|folder| self.records.has_files_of(folder, record))
+        })
     }
 
     /// Subscribes to the list of models in the store.
@@ -255,15 +262,9 @@ impl Store {
         &self.folder
     }
 
-    /// Disk space of partial downloads from other nodes, in bytes.
-    pub(crate) fn partial_download_bytes(&self) -> u64 {
-        let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
-        let suffix = format!(".fetch{PARTIAL}");
-        let folders =
-            entries(&self.folder).filter(|entry| entry.file_name().to_string_lossy().ends_with(&suffix));
-        // In blocks: files have their full length from the start, and are filled where chunks arrive.
-        let used = |file: fs::DirEntry| file.metadata().map_or(0, |meta| meta.blocks() * 512);
-        folders.flat_map(|folder| entries(&folder.path())).map(used).sum()
+    /// The disk's space at the last scan, which has its own thread.
+    pub(crate) fn space(&self) -> Option<Space> {
+        *self.space.lock()
     }
 
     /// The folder of a model.

@@ -271,6 +271,11 @@ impl Supervisor {
         })
     }
 
+    pub(crate) fn without_room_to_wake(&self) -> BTreeSet<ModelName> {
+        let dormant: Vec<_> = self.view.borrow().dormant.keys().cloned().collect();
+        dormant.into_iter().filter(|model| self.lacks_room_to_wake(model)).collect()
+    }
+
     /// Records another node's answer to a request that came to this one.
     pub(crate) fn note_remote_answer(&self, request: &Request, accounting: &Accounting) {
         self.prompts.note_answer(request, accounting);

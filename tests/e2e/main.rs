@@ -11,6 +11,7 @@ mod alone;
 mod api;
 mod awake;
 mod backups;
+mod bad_prompts;
 mod batches;
 mod bench;
 mod capacity;
@@ -38,6 +39,8 @@ mod frozen;
 mod gates;
 mod golden;
 mod gpu_limits;
+#[cfg(any(target_os = "linux", clippy))]
+mod hanging_disk;
 mod hub_copies;
 mod idle_laptop;
 mod image_clients;

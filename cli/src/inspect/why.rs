@@ -1,6 +1,7 @@
 //! `pomona why`: where this machine's work runs, why, and what would change that.
 
 mod brief;
+mod missing;
 mod power;
 mod share;
 mod times;
@@ -12,7 +13,7 @@ use anyhow::Context;
 use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
-use pomona_common::{Class, MachineRole, NodeId, ShedLevel};
+use pomona_common::{Class, MachineRole, ModelName, NodeId, ShedLevel};
 use pomona_decide::planner::Rejected;
 use pomona_node::offload::{OffloadState, UNMARKED_SLOTS};
 use pomona_node::share::ShareState;
@@ -43,6 +44,8 @@ struct Explanation<'a> {
     latest_turn: Option<TurnTimes>,
     /// `None` while the node is not running.
     share: Option<ShareState>,
+    /// Why each stored model that only other machines answer is not loaded here.
+    not_loaded: BTreeMap<ModelName, String>,
     advice: Vec<String>,
     /// Why the cluster is unreachable, if it is.
     unreachable: Option<String>,
@@ -79,6 +82,8 @@ pub(crate) fn run(config: &Config, all: bool, json: bool) -> anyhow::Result<()> 
     if let Some(why) = &view.unreachable {
         explanation.unreachable = Some(why.clone());
         explanation.advice = vec![AWAY_ADVICE.to_owned()];
+    } else if node.connected {
+        explanation.not_loaded = missing::reasons(config, status, node);
     }
     if json {
         tables::print_json(&explanation);
@@ -114,6 +119,7 @@ impl<'a> Explanation<'a> {
             latest_turn: offload.latest_turn.map(|turn| TurnTimes::new(turn, status, node)),
             unmarked,
             advice: advice(status, node, unmarked),
+            not_loaded: BTreeMap::new(),
             share: None,
             unreachable: None,
         }
@@ -133,6 +139,9 @@ impl<'a> Explanation<'a> {
             let declines = self.share.is_some_and(|share| share.declines);
             lines.extend((is_stressed(node) || !(is_brief || declines)).then(|| batch_line(node, now_s)));
         }
+        lines.extend(self.not_loaded.iter().map(|(model, why)| {
+            format!("Requests for {model} leave, because it is not loaded here: {why}.")
+        }));
         let unmarked = self.unmarked.filter(|_| self.unreachable.is_none());
         lines.extend(unmarked.and_then(|unmarked| {
             let line = unmarked_line(node, unmarked)?;
@@ -276,9 +285,7 @@ fn rack_advice(status: &Status, node: &NodeStatus) -> String {
             "no rack or rented machine is connected; add one with `pomona token create --role rack`."
                 .to_owned()
         }
-        Some(model) => format!(
-            "no rack machine has {model} loaded; run `pomona model place {model} --pool rack --replicas 1`."
-        ),
+        Some(model) => format!("no rack machine has {model} loaded; run `pomona pull {model} --pool rack`."),
         None => "the others move once a rack machine has a slot, memory and context for them; \
                  `pomona nodes` shows its load."
             .to_owned(),
@@ -392,7 +399,7 @@ mod tests {
         let rows = [
             (false, 10, Some("coder"), "remove `offload = false`"),
             (true, 10, None, "pomona token create --role rack"),
-            (true, 10, Some("other"), "pomona model place coder --pool rack"),
+            (true, 10, Some("other"), "pomona pull coder --pool rack"),
             (true, 10, Some("coder"), "once a rack machine has a slot"),
             (true, 1, Some("coder"), "moves at its next turn"),
         ];

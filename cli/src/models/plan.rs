@@ -34,6 +34,12 @@ fn show(plan: &Plan) {
     tables::say(&format!("plan {}", plan.plan));
     let rows = plan.models.iter().flat_map(model_rows).collect();
     tables::table(&["MODEL", "WANTED", "NODE", "STATE", "WHY"], rows);
+    for PlannedModel { name, unmet_pins, .. } in &plan.models {
+        for pin in unmet_pins {
+            let why = pin.why.trim_start_matches("cannot: ");
+            tables::say(&format!("The pin of {name} to {} is not met: {why}.", pin.name));
+        }
+    }
     for copy in &plan.last_copies {
         tables::say(&format!("At risk: {copy}."));
     }
@@ -166,6 +172,14 @@ pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
     } else {
         "The model has this policy already."
     });
+    if !reply.unloading_laptops.is_empty() {
+        let (laptops, model) = (reply.unloading_laptops.join(", "), &place.model);
+        let pools: String = place.pools.iter().flat_map(|pool| [" --pool ", pool]).collect();
+        tables::inform(&format!(
+            "{model} is unloaded on {laptops}, so editors there are answered elsewhere. \
+             `pomona model place {model}{pools} --pool laptop` keeps their copies."
+        ));
+    }
     Ok(())
 }
 
@@ -245,6 +259,7 @@ mod tests {
                 used_s: 0,
                 holders: vec![holder.clone()],
                 unplaced: None,
+                unmet_pins: Vec::new(),
             })
         };
         assert_eq!(rows(Replicas::Count(1)), [["m", "1 replica", "mini", "copying", "why"]]);

@@ -152,6 +152,26 @@ pub trait Backend: Send + Sync + 'static {
         text: Result<&TextRequest, &'static str>,
     ) -> impl Future<Output = Result<GenerationStream, Failure>> + Send;
 
+    /// The catalogue's version of a model, if this machine has an older one and other machines are in reach.
+    fn newer_version(&self, _own: &ModelRecord) -> Option<ModelRecord> {
+        None
+    }
+
+    /// Whether another machine may be asked for a request, so that it is worth preparing for the newer version too.
+    fn may_leave(&self, _request: &Request) -> bool {
+        true
+    }
+
+    /// As [`Self::generate`], but every other machine gets `newer` in place of `own`.
+    fn generate_either(
+        &self,
+        own: Request,
+        _newer: Request,
+        text: Result<&TextRequest, &'static str>,
+    ) -> impl Future<Output = Result<GenerationStream, Failure>> + Send {
+        self.generate(own, text)
+    }
+
     /// Starts a part of a list whose batch class is only a guess, and returns the class in which it runs.
     fn start_guessed_batch(
         &self,

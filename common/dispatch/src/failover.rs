@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use crate::crashes::Crashes;
 use crate::granted_stream::GrantedStream;
 use crate::migration::{Found, Grant, Migration, Search, should_migrate};
 use crate::retry::{Refused, max_backoff, retry};
@@ -36,14 +37,15 @@ const REBALANCE_INTERVAL: Duration = Duration::from_millis(200);
 /// Every target refused.
 pub async fn generate<T: Targets>(targets: &T, request: &Request) -> Result<GenerationStream, Failure> {
     let began = Instant::now();
-    retry(max_backoff(request.class), || start(targets, request, began)).await
+    retry(max_backoff(request.class), || start(targets, request, began, None)).await
 }
 
-/// Makes one attempt to start an answer, which then fails over by itself.
+/// Makes one attempt to start an answer, which then fails over by itself. Only the client's endpoint has `crashes`.
 pub(crate) async fn start<T: Targets>(
     targets: &T,
     request: &Request,
     began: Instant,
+    crashes: Option<&Crashes>,
 ) -> Result<GenerationStream, Refused> {
     let (target, stream) = match targets.select(request, &[]).await {
         Ok(grant) => grant,
@@ -53,7 +55,8 @@ pub(crate) async fn start<T: Targets>(
     let (client, events) = mpsc::channel(limits::STREAM_EVENTS);
     let (stop_handle, stop_signal) = stop_pair();
     let forwarder = Forwarder {
-        failover: FailoverStream::new(request.clone(), target, node),
+        failover: FailoverStream::new(targets.as_sent_to(target, request), target, node),
+        crashes: crashes.cloned(),
         handover: Handover::default(),
         stream,
         client,
@@ -89,6 +92,7 @@ async fn wait_or_refuse<T: Targets>(
 /// Forwards the events of one answer. Dropping it cancels the answer at its target.
 struct Forwarder<T: Targets> {
     failover: FailoverStream<T::Target>,
+    crashes: Option<Crashes>,
     handover: Handover,
     stream: GrantedStream,
     client: mpsc::Sender<GenerationEvent>,
@@ -302,6 +306,10 @@ impl<T: Targets> Forwarder<T> {
 
     /// Tells the targets and the client that the answer has ended.
     fn finish(mut self, targets: &T, last: GenerationEvent) {
+        let last = match &self.crashes {
+            Some(crashes) => crashes.on_end(self.failover.rest(), self.stream.node, last),
+            None => last,
+        };
         let mut reuse = None;
         if let GenerationEvent::Finished { accounting, .. } = &last {
             if self.failover.is_whole(accounting) {

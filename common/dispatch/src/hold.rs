@@ -10,6 +10,7 @@ use pomona_api::{CallerPermit, CallerSemaphore, GenerationStream};
 use pomona_common::{CallerId, Failure, Fallback, PerClass, Request, limits};
 use tokio::time::Instant;
 
+use crate::crashes::Crashes;
 use crate::failover::start;
 use crate::retry::{Refused, fails_everywhere, max_backoff, retry};
 use crate::targets::Targets;
@@ -19,12 +20,13 @@ use crate::targets::Targets;
 pub struct Waiting {
     of_class: PerClass<CallerSemaphore>,
     of_editors: CallerSemaphore,
+    crashes: Crashes,
 }
 
 impl Default for Waiting {
     fn default() -> Self {
         let slots = || CallerSemaphore::new(limits::QUEUE.capacity);
-        Self { of_class: PerClass::from_fn(|_| slots()), of_editors: slots() }
+        Self { of_class: PerClass::from_fn(|_| slots()), of_editors: slots(), crashes: Crashes::default() }
     }
 }
 
@@ -33,7 +35,8 @@ impl Waiting {
     /// `clouds` asks the clouds, or says why none may be asked.
     ///
     /// # Errors
-    /// The machines' last refusal with a retry time, else their only one, and why no cloud answers either.
+    /// The machines' last refusal with a retry time, else their only one, and why no cloud answers either. Or the prompt
+    /// has crashed engines.
     pub async fn generate<C>(
         &self,
         targets: &impl Targets,
@@ -44,8 +47,10 @@ impl Waiting {
     where
         C: Future<Output = Result<GenerationStream, Failure>>,
     {
-        let began = Instant::now();
-        let machines = || start(targets, request, began);
+        let (began, mut request) = (Instant::now(), request.clone());
+        request.hints.lost_on = self.crashes.admit(&request)?;
+        let request = &request;
+        let machines = || start(targets, request, began, Some(&self.crashes));
         self.hold_or_spill(request, list, machines, clouds).await
     }
 

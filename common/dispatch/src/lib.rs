@@ -8,10 +8,12 @@
 //!
 //! - A coordinator asks nodes for models that they have, so requests never go in circles.
 //! - A node's endpoint asks its own engine, then the coordinators.
-//! - The endpoint that the client asked holds requests that find no slot, never a coordinator for a node.
+//! - The endpoint that the client asked holds requests that find no slot, never a coordinator for a node. It also
+//!   refuses a prompt that has crashed engines on two Macs.
 //! - Clouds and servers of other programs get text instead of token ids. No other target can continue their answers.
 #![forbid(unsafe_code)]
 
+mod crashes;
 mod failover;
 mod granted_stream;
 mod hold;

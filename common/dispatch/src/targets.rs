@@ -23,6 +23,11 @@ pub trait Targets: Clone + Send + Sync + 'static {
         avoid: &[Self::Target],
     ) -> impl Future<Output = Result<(Self::Target, GrantedStream), Failure>> + Send;
 
+    /// A new request in the form in which a target got it from [`Self::select`].
+    fn as_sent_to(&self, _target: Self::Target, request: &Request) -> Request {
+        request.clone()
+    }
+
     /// Whether a model that no target has loaded is about to be.
     fn expects_model(&self, _generation: &Request) -> impl Future<Output = bool> + Send {
         std::future::ready(false)

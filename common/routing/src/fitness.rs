@@ -29,14 +29,14 @@ pub enum Drawback {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     Request(Class),
-    /// Its slots count for the lines that a job keeps in flight. A job without such a Mac still sends one line.
+    /// The Mac's slots count for the lines that a job keeps in flight. A job without such a Mac still sends one line.
     JobWindow,
     Stage,
     StandbyCopy,
     NewReplica,
     /// Another Mac gives up work of this class, because this one is there.
     TakesWork(Class),
-    /// Its replica makes another one unnecessary.
+    /// The Mac's replica makes another one unnecessary.
     ReplacesReplica,
 }
 
@@ -73,16 +73,16 @@ impl Drawback {
         #[rustfmt::skip]
         let [request, job_window, stage, standby_copy, new_replica, takes_work, replaces] = match self {
             //                    request     window   stage    standby  new replica takes    replaces
-            Self::Failing =>      [Last,       Never,   Never,   Never,   Ignored,    Never,   Ignored],
-            Self::Silent =>       [Last,       Never,   Never,   Ignored, Ignored,    Never,   Ignored],
+            Self::Failing =>      [Last,       Never,   Never,   Never,   Last,       Never,   Never],
+            Self::Silent =>       [Last,       Never,   Never,   Ignored, Last,       Never,   Ignored],
             Self::Draining =>     [Last,       Never,   Never,   Never,   Never,      Never,   Never],
             Self::Relocating =>   [Last,       Ignored, Never,   Ignored, Never,      Never,   Never],
             Self::Stopped =>      [Last,       Ignored, Ignored, Ignored, Never,      Ignored, Ignored],
             Self::Unloading =>    [Ignored,    Never,   Never,   Ignored, Ignored,    Never,   Ignored],
             Self::Shedding =>     [Last,       Never,   Never,   Ignored, Ignored,    Never,   Ignored],
             Self::Late =>         [Last,       Never,   Never,   Ignored, Never,      Never,   Ignored],
-            Self::NoRoomToWake => [Ignored,    Ignored, Ignored, Ignored, Ignored,    Ignored, Ignored],
-            Self::Slow =>         [LastOfKind, Ignored, Never,   Ignored, Ignored,    Never,   Ignored],
+            Self::NoRoomToWake => [Last,       Never,   Ignored, Ignored, Ignored,    Never,   Ignored],
+            Self::Slow =>         [LastOfKind, Ignored, Never,   Ignored, LastOfKind, Never,   Ignored],
         };
 
         match purpose {
@@ -149,11 +149,16 @@ impl Drawbacks {
     }
 
     #[must_use]
+    pub fn with(self, drawback: Drawback) -> Self {
+        Self(self.0 | drawback.bit())
+    }
+
+    #[must_use]
     pub fn without(self, drawback: Drawback) -> Self {
         Self(self.0 & !drawback.bit())
     }
 
-    /// Those that have this effect on a purpose.
+    /// The drawbacks that have this effect on a purpose.
     #[must_use]
     pub fn with_effect(self, effect: Effect, purpose: Purpose) -> Self {
         self.iter().filter(|drawback| drawback.effect(purpose) == effect).collect()
@@ -164,6 +169,7 @@ impl Drawbacks {
         self.iter().find(|drawback| drawback.effect(purpose) == Effect::Never)
     }
 
+    /// Whether no drawback rules the Mac out for a purpose.
     pub fn allow(self, purpose: Purpose) -> bool {
         self.bar(purpose).is_none()
     }
@@ -178,5 +184,25 @@ impl From<Drawback> for Drawbacks {
 impl FromIterator<Drawback> for Drawbacks {
     fn from_iter<I: IntoIterator<Item = Drawback>>(drawbacks: I) -> Self {
         Self(drawbacks.into_iter().fold(0, |bits, drawback| bits | drawback.bit()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_graver_drawback_outweighs_all_lesser_ones() {
+        for (index, drawback) in Drawback::ALL.into_iter().enumerate() {
+            assert_eq!(drawback as usize, index, "`ALL` has every drawback, in order");
+            let lesser: Drawbacks = Drawback::ALL[index + 1..].iter().copied().collect();
+            assert!(Drawbacks::from(drawback) > lesser, "{drawback:?}");
+        }
+    }
+
+    #[test]
+    fn no_drawback_rules_out_a_request() {
+        let all: Drawbacks = Drawback::ALL.into_iter().collect();
+        assert!(Class::ALL.into_iter().all(|class| all.allow(Purpose::Request(class))));
     }
 }

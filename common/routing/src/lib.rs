@@ -3,6 +3,7 @@
 
 pub mod affinity;
 mod candidate;
+mod crashed_prompts;
 pub mod failover;
 mod fitness;
 pub mod handover;
@@ -18,6 +19,7 @@ mod work;
 
 pub use affinity::{Affinity, Holders, PrefixHashes, PrefixHit};
 pub use candidate::{Candidate, Health, ReportAge};
+pub use crashed_prompts::CrashedPrompts;
 pub use failover::{FailoverStream, Next};
 pub use fitness::{Drawback, Drawbacks, Effect, Purpose};
 pub use handover::{Handover, WarmUp};

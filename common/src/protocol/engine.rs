@@ -92,6 +92,11 @@ pub enum EngineCommand {
     AgentPace(u32),
     /// Use so many percent of the usual memory budget. The reported contexts stay those of the usual one.
     MemoryShare(u32),
+    /// Keep memory for a dormant model out of the budget, from its unload until its next load. Zero bytes end that.
+    Reserve {
+        model: ModelName,
+        bytes: u64,
+    },
 }
 
 /// How an engine runs one model.

@@ -79,6 +79,9 @@ pub struct NodeFacts {
     /// Models that its report lists as loaded, but whose memory is freed until their next request.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub dormant: BTreeSet<ModelName>,
+    /// The dormant models whose load would take memory from other programs.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub without_room_to_wake: BTreeSet<ModelName>,
     /// Set while the node cannot use the folder of its models, and so can store none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,

@@ -33,6 +33,7 @@ tagged! {
     25 => FetchStages { sequence, sockets },
     26 => AgentPace(percent),
     27 => MemoryShare(percent),
+    28 => Reserve { model, bytes },
 }
 
 pub(crate) fn encode(command: &EngineCommand, frame: &mut Vec<u8>) -> Result<(), WireError> {

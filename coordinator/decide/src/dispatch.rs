@@ -37,4 +37,4 @@ pub use kv_source::KvSource;
 pub use not_loaded::not_loaded;
 pub(crate) use people::sequences_but_batch;
 pub use people::{PEOPLE_MEMORY, shows_people};
-pub use search::{Search, is_handover, waits_for_replica};
+pub use search::{Search, is_handover, needs_further_replica, waits_for_replica};

@@ -16,8 +16,12 @@ pub struct Vitals {
 }
 
 impl Vitals {
-    pub fn of(facts: &NodeFacts, report_age: ReportAge, _model: &ModelName) -> Self {
-        Self { report_age, illness: facts.illness, lacks_room_to_wake: false }
+    pub fn of(facts: &NodeFacts, report_age: ReportAge, model: &ModelName) -> Self {
+        Self {
+            report_age,
+            illness: facts.illness,
+            lacks_room_to_wake: facts.without_room_to_wake.contains(model),
+        }
     }
 }
 

@@ -214,7 +214,10 @@ fn check_replica_counts(world: &World, models: usize) -> Result<(), TestCaseErro
             _ if idle => prop_assert_eq!(holders, 0),
             Replicas::Everywhere => prop_assert!(!could, "{:?}", explained),
             Replicas::Count(count) => {
-                prop_assert!(holders <= (count as usize).max(policy.pins.len()));
+                let is_counted =
+                    |i: &usize| count == 0 || world.state.nodes[&node(*i)].role != MachineRole::Laptop;
+                let counted = world.holders(i).into_iter().filter(is_counted).count();
+                prop_assert!(counted <= (count as usize).max(policy.pins.len()));
                 prop_assert!(holders >= count as usize || !could, "{:?}", explained);
             }
         }
@@ -392,7 +395,7 @@ fn ttl_model_loads_on_demand_and_unloads_when_idle() {
 #[test]
 fn scoring_prefers_rack_mains_power_cool_nodes_and_pool_spread() {
     let mut world = World::new(&[2]);
-    world.add(1, MachineRole::Laptop, 32, [0]);
+    world.add(1, MachineRole::Rented, 32, [0]);
     world.add(2, MachineRole::Rack, 32, [0]);
     world.add(3, MachineRole::Rack, 32, [0]);
     let two = |spread| ModelPolicy { replicas: Replicas::Count(2), spread, ..ModelPolicy::default() };
@@ -406,7 +409,7 @@ fn scoring_prefers_rack_mains_power_cool_nodes_and_pool_spread() {
 
     let mut world = World::new(&[2]);
     for i in 1..4 {
-        world.add(i, MachineRole::Laptop, 32, [0]);
+        world.add(i, MachineRole::Rack, 32, [0]);
     }
     world.inventory.get_mut(&node(1)).unwrap().supply = Some(Supply::Battery);
     world.inventory.get_mut(&node(2)).unwrap().thermal =

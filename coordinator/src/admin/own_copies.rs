@@ -109,10 +109,14 @@ async fn stored_stage(admin: &Admin, state: &ClusterState, node: NodeId, model: 
     }
 }
 
-/// Why the planner may not load a further copy, if the policy counts replicas.
+/// Why the planner may not load a further copy, if the policy counts replicas. A laptop's copy is not counted.
 fn replica_limit(state: &ClusterState, node: NodeId, model: &ModelName) -> Option<String> {
     let policy = state.placement.policy(model);
-    (policy.replicas != Replicas::Everywhere && !policy.pins.contains(&node)).then(|| {
+    let is_counted = match policy.replicas {
+        Replicas::Everywhere => false,
+        Replicas::Count(count) => count == 0 || !state.is_personal(node),
+    };
+    (is_counted && !policy.pins.contains(&node)).then(|| {
         format!(
             "its policy sets the number of replicas to {}; an operator adds this machine with `pomona model place {model} --pin {}`",
             policy.replicas,

@@ -5,7 +5,7 @@ use std::future::{Ready, ready};
 
 use pomona_admin::placement::{
     self as api, Explanation, Holder, KeepSetting, MoveAction, Moves, NodeVerdict, PastPlan, Plan,
-    PlannedModel, Policy, PolicyChange, Privacy, ReplicasSetting, VerdictKind,
+    PlannedModel, Policy, PolicyChange, PolicySet, Privacy, ReplicasSetting, VerdictKind,
 };
 use pomona_admin::withdrawal::{Unconfirmed, Withdrawal};
 use pomona_admin::{Changed, unknown_name};
@@ -54,6 +54,7 @@ fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Plan, Admin
         used_s: state.placement.used_s(model),
         holders: holders(&state, &inventory, model),
         unplaced: unplaced.remove(model),
+        unmet_pins: unmet_pins(&state, &inventory, model),
     });
     ready(Ok(Plan {
         plan: state.plan.id,
@@ -61,6 +62,16 @@ fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Plan, Admin
         models: models.collect(),
         last_copies: at_risk(&admin),
     }))
+}
+
+fn unmet_pins(state: &ClusterState, inventory: &Inventory, model: &ModelName) -> Vec<NodeVerdict> {
+    let mut pins = state.placement.policy(model).pins;
+    pins.retain(|pin| !state.is_planned_on(model, *pin));
+    let explanation = (!pins.is_empty()).then(|| explain(state, inventory, model, wall_s())).flatten();
+
+    let verdicts = explanation.into_iter().flat_map(|explanation| explanation.nodes);
+    let unmet = verdicts.filter(|(id, verdict)| pins.contains(id) && matches!(verdict, Verdict::Cannot(_)));
+    unmet.map(|(id, verdict)| node_verdict(state, id, &verdict)).collect()
 }
 
 fn holders(state: &ClusterState, inventory: &Inventory, model: &ModelName) -> Vec<Holder> {
@@ -108,27 +119,29 @@ fn explained(admin: &AdminCaller, name: &str) -> Result<Explanation, AdminError>
     let model = model_named(state.catalogue.keys(), name).map_err(not_found)?;
     let explanation = explain(&state, &inventory(&admin.backend.sessions), &model, wall_s())
         .ok_or_else(|| not_found(format!("`{model}` is not in the catalogue")))?;
-    let nodes = explanation.nodes.iter().map(|(id, verdict)| {
-        let (kind, score) = match verdict {
-            Verdict::Holds { score, .. } => (VerdictKind::Holds, score.as_ref()),
-            Verdict::Could(score) => (VerdictKind::Could, Some(score)),
-            Verdict::Cannot(_) => (VerdictKind::Cannot, None),
-        };
-        NodeVerdict {
-            node: *id,
-            name: name_of(&state, *id),
-            role: state.nodes.get(id).map(|node| node.role),
-            verdict: kind,
-            points: score.map(|score| score.points),
-            why: verdict.to_string(),
-        }
-    });
+    let nodes = explanation.nodes.iter().map(|(id, verdict)| node_verdict(&state, *id, verdict));
     Ok(Explanation {
         nodes: nodes.collect(),
         model,
         policy: with_names(&state, explanation.policy),
         used_s: explanation.used_s,
     })
+}
+
+fn node_verdict(state: &ClusterState, id: NodeId, verdict: &Verdict) -> NodeVerdict {
+    let (kind, score) = match verdict {
+        Verdict::Holds { score, .. } => (VerdictKind::Holds, score.as_ref()),
+        Verdict::Could(score) => (VerdictKind::Could, Some(score)),
+        Verdict::Cannot(_) => (VerdictKind::Cannot, None),
+    };
+    NodeVerdict {
+        node: id,
+        name: name_of(state, id),
+        role: state.nodes.get(&id).map(|node| node.role),
+        verdict: kind,
+        points: score.map(|score| score.points),
+        why: verdict.to_string(),
+    }
 }
 
 fn with_names(state: &ClusterState, policy: ModelPolicy) -> Policy {
@@ -145,10 +158,16 @@ async fn change_policy(
     admin: AdminCaller,
     [name]: [String; 1],
     change: PolicyChange,
-) -> Result<Changed, AdminError> {
+) -> Result<PolicySet, AdminError> {
     let state = current(&admin).await?;
     let model = model_named(state.catalogue.keys(), &name).map_err(conflict)?;
     let policy = changed(&state, &model, change).map_err(bad_request)?;
+    let is_unloading = |id: &NodeId| {
+        let is_left_out = !policy.is_in_pool(MachineRole::Laptop);
+        is_left_out && state.is_personal(*id) && state.is_planned_on(&model, *id) && !policy.pins.contains(id)
+    };
+    let unloading_laptops =
+        state.nodes.keys().copied().filter(is_unloading).map(|id| name_of(&state, id)).collect();
     let resume = state.stops.contains_key(&model).then(|| Command::ResumeModel {
         model: model.clone(),
         node: None,
@@ -158,7 +177,7 @@ async fn change_policy(
     if let Some(resume) = resume {
         outcome.changed |= write(&admin, resume).await?.changed;
     }
-    Ok(outcome)
+    Ok(PolicySet { changed: outcome.changed, unloading_laptops })
 }
 
 fn changed(state: &ClusterState, model: &ModelName, change: PolicyChange) -> Result<ModelPolicy, String> {
@@ -204,12 +223,8 @@ fn keeps_private(
     (model, private): (&ModelName, bool),
     policy: &ModelPolicy,
 ) -> Result<(), String> {
-    let is_rented = |pin: &NodeId| {
-        let record = state.nodes.get(pin);
-        record.is_some_and(|record| record.role == MachineRole::Rented)
-    };
-    let needs_rented =
-        policy.pools == BTreeSet::from([MachineRole::Rented]) || policy.pins.iter().any(is_rented);
+    let needs_rented = policy.pools == BTreeSet::from([MachineRole::Rented])
+        || policy.pins.iter().any(|pin| state.is_rented(*pin));
     if private && needs_rented {
         Err(format!(
             "`{model}` cannot be private and placed on rented machines: change `pomona model place` or `pomona cloud private`"

@@ -21,7 +21,7 @@ const SWITCH_ATTEMPTS: usize = 4;
 const PLACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Room {
+pub(super) enum Room {
     /// A switch was committed, or other plans were faster.
     Made,
     /// The request has to wait until a more urgent class has left the models in its way unused.
@@ -135,7 +135,7 @@ impl Dispatcher {
     }
 
     /// Commits a switch to the request's model, if it needs one and may have it now.
-    async fn make_room(&self, request: &Request) -> Room {
+    pub(super) async fn make_room(&self, request: &Request) -> Room {
         for _ in 0..SWITCH_ATTEMPTS {
             let step = match self.switch(request) {
                 Some(Switch::Step(step)) => step,

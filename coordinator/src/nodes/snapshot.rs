@@ -213,6 +213,7 @@ impl Snapshot {
         facts.folder_problem.iter_mut().for_each(FolderProblem::keep_plausible);
         facts.selftest_problem.iter_mut().for_each(SelftestProblem::keep_plausible);
         facts.dormant.retain(|model| self.stored_as(model).is_some());
+        facts.without_room_to_wake.retain(|model| facts.dormant.contains(model));
         facts.hub_models.retain(|model| self.stored_as(model).is_some());
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
         let digests = facts.unpublished.into_iter().filter(|digest| digest.len() <= MAX_DIGEST_CHARS);

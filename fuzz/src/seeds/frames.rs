@@ -63,6 +63,7 @@ pub(super) fn all() -> Vec<Vec<u8>> {
         removals_and_gpu_limits(),
         limits_and_quorums(),
         vec![framed(16, &hub_origin())],
+        vec![framed(5, &EngineCommand::Reserve { model: model().name, bytes: 9 })],
     ]
     .concat()
 }

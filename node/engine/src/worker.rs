@@ -231,6 +231,10 @@ impl Worker {
                 self.budget.set_share(percent);
                 self.update_budget();
             }
+            EngineCommand::Reserve { model, bytes } => {
+                self.loads.set_dormant(model, bytes);
+                self.update_budget();
+            }
             EngineCommand::Pace(percent) => self.scheduler.set_pace(percent),
             EngineCommand::AgentPace(percent) => self.scheduler.set_agent_pace(percent),
             EngineCommand::Short(is_short) => self.set_memory_pressure(is_short),

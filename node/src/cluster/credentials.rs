@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use pomona_common::{ClusterId, NodeId, StateFolder, durable};
 use pomona_link::{
     Authority, GivenAddresses, Identity, LinkError, Membership, Role, coordinator_credentials,
@@ -18,7 +18,29 @@ pub(crate) enum Credentials {
     /// The authority itself, kept in a folder: a fresh certificate for every session.
     Authority { folder: PathBuf, authority: Arc<Authority> },
     /// A membership, kept in a folder.
-    Member { folder: PathBuf, membership: Mutex<Membership> },
+    Member { folder: PathBuf, membership: SharedMembership },
+}
+
+/// A membership whose readers never wait for the disk.
+pub(crate) struct SharedMembership {
+    current: Mutex<Membership>,
+    /// Held while the files are ahead of `current`.
+    changing: Mutex<()>,
+}
+
+impl SharedMembership {
+    fn lock(&self) -> MutexGuard<'_, Membership> {
+        self.current.lock()
+    }
+
+    /// Blocks for the write. The change holds even if the disk refuses it.
+    fn change(&self, change: impl FnOnce(&mut Membership) -> Result<(), LinkError>) -> Result<(), LinkError> {
+        let _changing = self.changing.lock();
+        let mut changed = self.lock().clone();
+        let written = change(&mut changed);
+        *self.lock() = changed;
+        written
+    }
 }
 
 impl Credentials {
@@ -30,7 +52,8 @@ impl Credentials {
     ) -> Result<Option<Self>, LinkError> {
         let folder = state.membership();
         if let Some(membership) = Membership::open(&folder)? {
-            return Ok(Some(Credentials::Member { folder, membership: Mutex::new(membership) }));
+            let membership = SharedMembership { current: Mutex::new(membership), changing: Mutex::default() };
+            return Ok(Some(Credentials::Member { folder, membership }));
         }
         Ok(authority.map(|authority| Credentials::Authority { folder: state.authority(), authority }))
     }
@@ -58,13 +81,18 @@ impl Credentials {
     pub(crate) fn are_replaced(&self) -> bool {
         match self {
             Credentials::Authority { .. } => false,
-            Credentials::Member { folder, membership } => membership.lock().replacement_in(folder).is_some(),
+            Credentials::Member { folder, membership } => {
+                let settled = membership.changing.try_lock();
+                settled.is_some() && membership.lock().replacement_in(folder).is_some()
+            }
         }
     }
 
     /// Takes the key and certificate that a repeated join has stored for the same node.
     pub(crate) fn follow_repeated_join(&self) {
-        if let Credentials::Member { folder, membership } = self {
+        if let Credentials::Member { folder, membership } = self
+            && let Some(_settled) = membership.changing.try_lock()
+        {
             let mut own = membership.lock();
             if let Some(stored) = own.replacement_in(folder).filter(|stored| stored.node() == own.node()) {
                 *own = stored;
@@ -72,15 +100,17 @@ impl Credentials {
         }
     }
 
-    /// Keeps a renewed certificate.
+    /// Keeps a renewed certificate. Blocks for the write.
     pub(crate) fn renewed(&self, certificate: String) -> Result<(), LinkError> {
         match self {
             Credentials::Authority { .. } => Ok(()),
-            Credentials::Member { folder, membership } => membership.lock().renew(folder, certificate),
+            Credentials::Member { folder, membership } => {
+                membership.change(|own| own.renew(folder, certificate))
+            }
         }
     }
 
-    /// Stores the coordinators' addresses for the next start.
+    /// Stores the coordinators' addresses for the next start. Blocks for the write.
     pub(crate) fn keep_coordinators(&self, list: &[(u64, SocketAddr)]) -> Result<(), LinkError> {
         let addresses: Vec<SocketAddr> = list.iter().map(|(_, address)| *address).collect();
         if let Some(state) = self.state_folder() {
@@ -92,7 +122,7 @@ impl Credentials {
                 coordinator_credentials::write_coordinators(folder, &addresses)
             }
             Credentials::Member { folder, membership } => {
-                membership.lock().keep_coordinators(folder, &addresses)?;
+                membership.change(|own| own.keep_coordinators(folder, &addresses))?;
                 keep_coordinator_count(folder, list.len())
             }
         }

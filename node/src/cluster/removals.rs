@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::{ClusterId, StateFolder};
 use serde::{Deserialize, Serialize};
 
+use crate::blocking::BackgroundWrites;
 use crate::files::{self, read_json, write_json};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -25,7 +28,8 @@ pub(crate) struct Removals {
     file: Option<PathBuf>,
     known: OnDisk,
     /// Whether the file should be there, so that its absence is an operator's wish.
-    is_saved: bool,
+    is_saved: Arc<AtomicBool>,
+    writes: BackgroundWrites,
 }
 
 impl Removals {
@@ -35,7 +39,12 @@ impl Removals {
 
         let is_saved = on_disk.cluster == Some(cluster);
         let known = if is_saved { on_disk } else { OnDisk { cluster: Some(cluster), ..OnDisk::default() } };
-        Ok(Self { file: Some(file), known, is_saved })
+        Ok(Self {
+            file: Some(file),
+            known,
+            is_saved: Arc::new(is_saved.into()),
+            writes: BackgroundWrites::default(),
+        })
     }
 
     pub(crate) fn contains(&self, number: u64) -> bool {
@@ -66,19 +75,24 @@ impl Removals {
     }
 
     fn save(&mut self) {
-        if let Some(file) = &self.file {
-            let written = write_json(file, &self.known);
-            self.is_saved = written.is_ok();
+        let Some(file) = self.file.clone() else {
+            return;
+        };
+        let (known, is_saved) = (self.known.clone(), self.is_saved.clone());
+        self.writes.submit(move || {
+            let written = write_json(&file, &known);
+            is_saved.store(written.is_ok(), Ordering::Release);
             if let Err(error) = written {
                 tracing::error!(%error, "failed to save the list of removed coordinators: check the disk");
             }
-        }
+        });
     }
 
     /// Starts the list anew if [`forget_removals`] has deleted its file, and returns whether it did. The new file tells
     /// the operator's command what is left.
     pub(crate) fn follow_operator(&mut self, connected: &BTreeMap<u64, CoordinatorFacts>) -> bool {
-        let is_deleted = self.is_saved && self.file.as_ref().is_some_and(|file| !file.exists());
+        let is_saved = self.writes.is_idle() && self.is_saved.load(Ordering::Acquire);
+        let is_deleted = is_saved && self.file.as_ref().is_some_and(|file| !file.exists());
         if !is_deleted {
             return false;
         }

@@ -177,6 +177,23 @@ impl Backend for NodeBackend {
         self.ingress.generate(request, text).await
     }
 
+    fn newer_version(&self, own: &ModelRecord) -> Option<ModelRecord> {
+        self.ingress.newer_version(own)
+    }
+
+    fn may_leave(&self, request: &Request) -> bool {
+        self.ingress.may_leave(request)
+    }
+
+    async fn generate_either(
+        &self,
+        own: Request,
+        newer: Request,
+        text: Result<&TextRequest, &'static str>,
+    ) -> Result<GenerationStream, Failure> {
+        self.ingress.with_newer(newer).generate(own, text).await
+    }
+
     async fn start_guessed_batch(&self, part: Request) -> Result<(GenerationStream, Class), Failure> {
         self.ingress.start_guessed_batch(part).await
     }

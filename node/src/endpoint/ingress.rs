@@ -60,6 +60,8 @@ pub(crate) struct Ingress {
     migrations: Arc<Semaphore>,
     waiting: Arc<Waiting>,
     pub(crate) timeouts: ProgressTimeouts,
+    /// Set in the clone for one request to an outdated model: the request that coordinators get in its place.
+    newer: Option<Arc<Request>>,
 }
 
 /// The parts of the node that an ingress works with.
@@ -92,6 +94,7 @@ impl Ingress {
             migrations: pomona_dispatch::migration_permits(),
             waiting: Arc::default(),
             timeouts,
+            newer: None,
         }
     }
 
@@ -238,6 +241,9 @@ impl Ingress {
     }
 
     fn under_illness(&self, request: &Request) -> Option<LocalModel> {
+        if request.hints.lost_on.contains(&self.id) && self.list(request.class).has_pools() {
+            return Some(LocalModel::Unwell);
+        }
         let illness = self.supervisor.illness()?;
         under_illness(illness, &self.list(request.class), self.kv_sources.tokens_at(request, self.id))
     }
@@ -334,6 +340,13 @@ impl Targets for Ingress {
                 return selected;
             }
         }
+    }
+
+    fn as_sent_to(&self, target: IngressTarget, request: &Request) -> Request {
+        let newer = self.newer.as_deref().filter(|_| target != IngressTarget::Here);
+        let mut sent = newer.unwrap_or(request).clone();
+        sent.hints.lost_on.clone_from(&request.hints.lost_on);
+        sent
     }
 
     fn awaits_silent_target(&self) -> bool {

@@ -225,6 +225,7 @@ impl<W: Write> Echo<W> {
             | EngineCommand::Short(_)
             | EngineCommand::AutomaticBudget { .. }
             | EngineCommand::MemoryShare(_)
+            | EngineCommand::Reserve { .. }
             | EngineCommand::Speculation(_)
             | EngineCommand::DiskCache(_)
             | EngineCommand::FetchKv { .. }

@@ -14,6 +14,7 @@ use pomona_common::state_folder::node_entry::{MEMBERSHIP, MODELS, RENTED_MARKER}
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::blocking::{BackgroundWrites, in_place};
 use crate::files;
 use crate::store;
 use crate::store::vault::{self, Vault};
@@ -43,8 +44,6 @@ struct LeaseTerm {
     applied: u64,
     /// In seconds since 1970.
     ends_s: Option<u64>,
-    /// Whether the disk has refused it so far.
-    is_unsaved: bool,
 }
 
 /// A handle on the node's lease; clones share it.
@@ -56,6 +55,9 @@ struct Inner {
     folder: PathBuf,
     vault: Arc<Vault>,
     known: Mutex<LeaseTerm>,
+    writes: BackgroundWrites,
+    /// Whether the disk has refused the latest write.
+    is_unsaved: Arc<AtomicBool>,
     end_requested: Notify,
     ending: AtomicBool,
     /// Whether everything is deleted.
@@ -68,11 +70,13 @@ impl Lease {
         let kept = fs::read_to_string(folder.join(LEASE_END_FILE)).unwrap_or_default();
         let mut words = kept.split_whitespace();
         let mut number = || words.next().and_then(|word| word.parse().ok());
-        let known = LeaseTerm { ends_s: number(), applied: number().unwrap_or(0), is_unsaved: false };
+        let known = LeaseTerm { ends_s: number(), applied: number().unwrap_or(0) };
         Self(Arc::new(Inner {
             folder: folder.to_owned(),
             vault,
             known: Mutex::new(known),
+            writes: BackgroundWrites::default(),
+            is_unsaved: Arc::default(),
             end_requested: Notify::new(),
             ending: AtomicBool::new(false),
             gone: watch::Sender::new(false),
@@ -86,27 +90,36 @@ impl Lease {
         if applied < known.applied || self.0.ending.load(Ordering::Acquire) {
             return;
         }
-        (known.applied, known.ends_s) = (applied, ends_s);
-        if let Err(error) = self.save(&mut known) {
-            tracing::error!(%error, "failed to save the lease's end: check the disk");
+        known.applied = applied;
+        // Every session names the lease again.
+        if std::mem::replace(&mut known.ends_s, ends_s) != ends_s {
+            self.save(*known);
         }
     }
 
-    fn save(&self, known: &mut LeaseTerm) -> io::Result<()> {
-        let ends = known.ends_s.map_or("-".to_owned(), |ends_s| ends_s.to_string());
-        let saved = durable::write(&self.0.folder.join(LEASE_END_FILE), format!("{ends} {}", known.applied));
-        known.is_unsaved = saved.is_err();
-        saved
+    fn save(&self, LeaseTerm { applied, ends_s }: LeaseTerm) {
+        let (path, is_unsaved) = (self.0.folder.join(LEASE_END_FILE), self.0.is_unsaved.clone());
+        let ends = ends_s.map_or("-".to_owned(), |ends_s| ends_s.to_string());
+        self.0.writes.submit(move || {
+            let saved = durable::write(&path, format!("{ends} {applied}"));
+            let had_failed = is_unsaved.swap(saved.is_err(), Ordering::AcqRel);
+            if let Some(error) = saved.err().filter(|_| !had_failed) {
+                tracing::error!(%error, "failed to save the lease's end: check the disk");
+            }
+        });
     }
 
-    /// Returns the term, and repeats a failed write: after a restart, the earlier end would cut a prolonged lease short.
-    fn poll_term(&self) -> LeaseTerm {
-        let mut known = self.0.known.lock();
-        if known.is_unsaved {
-            // The first failure was logged.
-            let _ = self.save(&mut known);
+    /// The end that counts: none while a new one is on its way to the disk. Repeats a failed write, since after a restart
+    /// the earlier end would cut a prolonged lease short.
+    fn poll_end_s(&self) -> Option<u64> {
+        let known = self.0.known.lock();
+        if !self.0.writes.is_idle() {
+            return None;
         }
-        *known
+        if self.0.is_unsaved.load(Ordering::Acquire) {
+            self.save(*known);
+        }
+        known.ends_s
     }
 
     /// Ends the lease now, as a coordinator demands.
@@ -120,7 +133,7 @@ impl Lease {
         let ending = self.0.ending.load(Ordering::Acquire);
         if !ending
             && !path.exists()
-            && let Err(error) = durable::write(&path, "")
+            && let Err(error) = in_place(|| durable::write(&path, ""))
         {
             tracing::error!(%error, path = %path.display(), "failed to save this machine's rented role: check the disk");
         }
@@ -180,8 +193,7 @@ impl Lease {
                 () = self.0.end_requested.notified() => return,
                 () = pomona_clocks::tick(EXPIRY_POLL_INTERVAL) => {}
             }
-            let known = self.poll_term();
-            let is_over = known.ends_s.is_some_and(|ends_s| pomona_clocks::settled_s() >= ends_s);
+            let is_over = self.poll_end_s().is_some_and(|ends_s| pomona_clocks::settled_s() >= ends_s);
             over = if is_over { over + 1 } else { 0 };
         }
     }
@@ -189,8 +201,11 @@ impl Lease {
     async fn destroy_twice(&self) -> io::Result<()> {
         for _ in 0..2 {
             let this = self.0.clone();
-            let destroyed = tokio::task::spawn_blocking(move || destroy(&this.folder, &this.vault)).await;
-            destroyed.map_err(io::Error::other)??;
+            let destroyed = tokio::task::spawn_blocking(move || {
+                this.writes.flush();
+                destroy(&this.folder, &this.vault)
+            });
+            destroyed.await.map_err(io::Error::other)??;
             tokio::time::sleep(WRITE_SETTLE_TIME).await;
         }
         Ok(())
@@ -403,10 +418,10 @@ mod tests {
         let open = || Lease::open(&node, Arc::new(Vault::at(&node)));
         let lease = open();
         lease.learn(7, Some(900));
-        assert_eq!(open().poll_term().ends_s, None);
+        assert_eq!(open().poll_end_s(), None);
         fs::remove_dir(node.join(LEASE_END_FILE))?;
-        lease.poll_term();
-        assert_eq!(open().poll_term().ends_s, Some(900));
+        lease.poll_end_s();
+        assert_eq!(open().poll_end_s(), Some(900));
         assert!(destroy(&node, &Vault::at(&node)).is_err());
         assert!(!node.join("models").exists());
         Ok(())

@@ -404,6 +404,7 @@ impl Actor {
         self.review_illness();
         self.review_dormancy();
         self.review_prewarms();
+        self.sequences.resume_held_back(&mut self.models, self.engine.process());
         self.sequences.review_parked(&self.models);
         self.models.forget_outdated_failures();
         self.reconcile();

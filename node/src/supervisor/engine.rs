@@ -16,7 +16,7 @@ use super::process::{Clearance, EngineProcess, EngineProgram};
 use super::view::EngineView;
 use crate::engines::adopted::GpuLease;
 
-/// First wait before a restart; doubled while the engine dies young.
+/// First wait before a restart; doubled while the engine dies young, and without an answer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// An engine that lived this long died of something new.
@@ -239,6 +239,12 @@ impl Engine {
             // The requests that a hang has hit have left by the time of the kill.
             self.failures.on_crash(cause, was_answering || exit.was_wedged);
         }
+    }
+
+    /// Notes a client's answer. The next crash is then a new one, and people need not wait long for the restart.
+    pub(super) fn on_answer(&mut self) {
+        self.failures.on_answer();
+        self.backoff = INITIAL_BACKOFF;
     }
 
     /// Notes that the process has reported, with a model loaded.

@@ -11,6 +11,7 @@ use pomona_probe::{KillCause, KillTally};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use crate::blocking::BackgroundWrites;
 use crate::files::{self, write_json};
 use crate::supervisor::Message;
 
@@ -46,6 +47,7 @@ pub(super) struct LastRun {
     path: PathBuf,
     /// Content of the file, even if it could not be written.
     written: Option<Running>,
+    writes: BackgroundWrites,
 }
 
 impl LastRun {
@@ -68,7 +70,7 @@ impl LastRun {
             },
             None => read(&before).map_or(Left::Nothing, Left::Unknown),
         };
-        (Self { path, written: None }, left)
+        (Self { path, written: None, writes: BackgroundWrites::default() }, left)
     }
 
     /// Records what runs, if that has changed.
@@ -82,9 +84,12 @@ impl LastRun {
         }
         let running =
             Running { tally: tally.clone(), began_ms: pomona_clocks::wall_ms(), suspect: suspect.clone() };
-        if let Err(error) = write_json(&self.path, &running) {
-            tracing::warn!(%error, lasting = true, "failed to write the engine's run marker");
-        }
+        let (path, content) = (self.path.clone(), running.clone());
+        self.writes.submit(move || {
+            if let Err(error) = write_json(&path, &content) {
+                tracing::warn!(%error, lasting = true, "failed to write the engine's run marker");
+            }
+        });
         // Only once: a full disk does not get emptier by trying every second.
         self.written = Some(running);
     }
@@ -92,7 +97,8 @@ impl LastRun {
     /// Forgets the last run: nothing runs any more, and the reason is known.
     pub(super) fn forget(&mut self) {
         if self.written.take().is_some() {
-            remove(&self.path);
+            let path = self.path.clone();
+            self.writes.submit(move || remove(&path));
         }
     }
 }

@@ -286,6 +286,7 @@ impl Models {
     pub(super) fn follow_target(&mut self, stored: &[ModelRecord], engine: &EngineProcess) {
         // Unloads first, so that a new model is checked against the memory that it will have.
         self.loads.unload_all_but(self.turns.current(), engine);
+        self.dormant.send_reserves(&self.loads, engine);
         // Missing models come from other nodes; the next tick checks again.
         for record in stored {
             let model = &record.name;

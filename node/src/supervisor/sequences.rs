@@ -3,15 +3,15 @@
 
 mod active;
 mod answer_stats;
+mod crashes;
 mod crowd;
 mod parked;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use pomona_api::StopSignal;
 use pomona_common::failure::InvalidCode;
-use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, ClassReason, Failure, ModelName, NodeId, Request, Slo, Task, limits};
@@ -20,7 +20,7 @@ use pomona_node_decide::turns::{Activity, RunningRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::device_failures::{Blame, DeviceLoss, RunningSequence};
+use super::device_failures::RunningSequence;
 use super::machine_now::MachineNow;
 use super::models::Models;
 use super::process::EngineProcess;
@@ -34,6 +34,8 @@ use crowd::Crowd;
 pub(super) struct Sequences {
     node: NodeId,
     active: BTreeMap<u64, Active>,
+    /// The parked sequences that wait for a suspect's first token.
+    held_back: BTreeSet<u64>,
     last_number: u64,
     /// Tasks that watch for clients that disconnect or stop, one per sequence; they end with it.
     watchers: JoinSet<u64>,
@@ -56,6 +58,7 @@ impl Sequences {
         Self {
             node,
             active: BTreeMap::new(),
+            held_back: BTreeSet::new(),
             last_number: 0,
             watchers: JoinSet::new(),
             kv_sockets,
@@ -195,6 +198,7 @@ impl Sequences {
     pub(super) fn submit(&mut self, sequence: u64, models: &mut Models, engine: Option<&EngineProcess>) {
         let class = self.active.get(&sequence).map(|active| active.request.class);
         let may_fetch = class.is_some_and(|class| self.may_fetch_kv(class));
+        let engine = engine.filter(|_| !self.hold_back(sequence));
         let Some(active) = self.active.get_mut(&sequence) else {
             return;
         };
@@ -365,36 +369,6 @@ impl Sequences {
         });
     }
 
-    /// Parks sequences for the next engine, and fails those that cannot start again.
-    pub(super) fn on_engine_exit(&mut self, was_closed: bool, loss: Option<&DeviceLoss>, limits: &GpuLimits) {
-        self.active.retain(|sequence, active| {
-            let blame = loss.map_or(Blame::Possible, |loss| loss.blame(*sequence));
-            if let Some(failure) = active.passing_on().filter(|_| !was_closed && blame != Blame::Final) {
-                active.notify(GenerationEvent::Failed(failure));
-                return false;
-            }
-
-            let survives = match blame {
-                Blame::Possible => active.await_next_engine(was_closed),
-                Blame::Cleared => active.await_next_engine(true),
-                Blame::Final => false,
-            };
-
-            let request = &active.request;
-            let failure = match loss {
-                // A prompt that waited behind the one at fault must not end the next engine.
-                _ if survives => limits.refusal(request, None),
-                Some(loss) => Some(loss.failure_of(&active.as_running(*sequence), limits)),
-                None => Some(Failure::EngineLost),
-            };
-            let Some(failure) = failure else {
-                return true;
-            };
-            active.notify(GenerationEvent::Failed(failure));
-            false
-        });
-    }
-
     pub(super) fn describe(&self, view: &mut EngineView) {
         self.stats.describe(view);
         view.agent_pace = self.agent_pace;
@@ -433,6 +407,7 @@ mod tests {
     use std::path::Path;
 
     use pomona_api::stop_pair;
+    use pomona_common::machine::gpu_limits::GpuLimits;
     use pomona_common::request::stage::Stage;
     use tokio_util::sync::CancellationToken;
 
@@ -507,6 +482,51 @@ mod tests {
             let is_retryable =
                 matches!(sent.try_recv(), Ok(GenerationEvent::Failed(Failure::ModelNotLoaded { .. })));
             assert_eq!((is_retryable, sequences.is_empty()), (leaves, leaves));
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_one_suspect_that_the_last_engine_had_is_blamed() {
+        let (mut sequences, limits) = (sequences(), GpuLimits::default());
+        let [(bad, mut of_bad), (bystander, mut of_bystander)] = [(); 2].map(|()| {
+            let (mut request, (events, sent)) = (request(), mpsc::channel(4));
+            request.hints.can_go_elsewhere = true;
+            (sequences.add(request, events, stop_pair().1), sent)
+        });
+
+        for crash in 0..=limits::RETRIES {
+            for sequence in [bad, bystander] {
+                let must_wait = sequences.hold_back(sequence);
+                assert_eq!(must_wait, crash == limits::RETRIES && sequence == bystander);
+                if !must_wait {
+                    sequences.active.get_mut(&sequence).unwrap().mark_submitted();
+                }
+            }
+            sequences.on_engine_exit(false, None, &limits);
+        }
+
+        let last = |sent: &mut mpsc::Receiver<_>| std::iter::from_fn(|| sent.try_recv().ok()).last();
+        assert_eq!(last(&mut of_bad), Some(GenerationEvent::Failed(Failure::suspected_prompt())));
+        assert!(matches!(
+            last(&mut of_bystander),
+            Some(GenerationEvent::Failed(Failure::ModelNotLoaded { .. }))
+        ));
+    }
+
+    #[tokio::test]
+    async fn a_line_goes_back_to_its_job_only_after_a_crash_of_an_engine_that_had_it() {
+        for (was_submitted, was_closed, stays) in
+            [(true, false, false), (false, false, true), (true, true, true)]
+        {
+            let mut sequences = sequences();
+            let line = add(&mut sequences, request());
+            line.request.hints.is_job_line = true;
+            if was_submitted {
+                line.mark_submitted();
+            }
+
+            sequences.on_engine_exit(was_closed, None, &GpuLimits::default());
+            assert_eq!(sequences.len(), usize::from(stays));
         }
     }
 

@@ -19,6 +19,7 @@ use super::from_hub::HubDownload;
 use super::partial::Partial;
 use super::sources::{Offer, WeightSources};
 use super::{blocking, from_nodes};
+use crate::blocking::in_place;
 use crate::pull::Hub;
 use crate::store::record::{set_history, write_version};
 use crate::store::{check_name, fetch_folder, folder_of_name, hub_origin, vault};
@@ -43,7 +44,7 @@ impl Fetch<'_> {
     /// No source has the model, all failed midway, the disk is full, the content is not the catalogue's, or the name collides.
     pub async fn run(&self, sources: &WeightSources) -> Result<(), FetchError> {
         let name = &self.record.name;
-        check_name(self.models, name)?;
+        in_place(|| check_name(self.models, name))?;
         let reached = self.unless_stopped(sources.reach(self.identity, name, self.hub.is_some())).await?;
         let (sessions, Offer { manifest, origin }) =
             reached.map_err(|fault| FetchError::NoSource(name.to_string(), fault))?;
@@ -73,14 +74,14 @@ impl Fetch<'_> {
     }
 
     fn check_volume(&self) -> Result<(), FetchError> {
-        if vault::is_unmounted(self.models) { Err(FetchError::Unmounted) } else { Ok(()) }
+        if in_place(|| vault::is_unmounted(self.models)) { Err(FetchError::Unmounted) } else { Ok(()) }
     }
 
     /// Opens the partial model, and checks that the disk has room for the rest.
     async fn open(&self, manifest: Manifest) -> Result<Arc<Assembly>, FetchError> {
         let (name, total) = (&self.record.name, manifest.bytes());
         let folder = fetch_folder(self.models, name);
-        let earlier = name.next_version_of().map(|_| folder_of_name(self.models, name));
+        let earlier = name.next_version_of().map(|_| in_place(|| folder_of_name(self.models, name)));
 
         self.check_volume()?;
         let (at, observer) = (folder.clone(), self.observer.clone());
@@ -95,8 +96,10 @@ impl Fetch<'_> {
         self.check_volume()?;
 
         // An update overwrites the files of the version before.
-        let need = assembly.missing_bytes().min(total.saturating_sub(assembly.partial.allocated_bytes()?));
-        match pomona_probe::disk_free(&folder) {
+        let need = assembly
+            .missing_bytes()
+            .min(total.saturating_sub(in_place(|| assembly.partial.allocated_bytes())?));
+        match in_place(|| pomona_probe::disk_free(&folder)) {
             Some(free) if free < need => Err(FetchError::NoDisk { need, free }),
             _ => Ok(Arc::new(assembly)),
         }

@@ -27,6 +27,7 @@ use super::error::{FetchError, SourceFault};
 use super::fetch::Fetch;
 use super::orders::{FetchOrder, Orders};
 use super::sources::WeightSources;
+use crate::blocking::in_place;
 use crate::cluster::credentials::Credentials;
 use crate::cluster::neighbours::Neighbours;
 use crate::pull::Hub;
@@ -293,7 +294,9 @@ impl FetchWorker {
         let is_unwanted = |name: &ModelName| {
             has_all_orders && !backlog.orders.has(name) && !self.paused.borrow().contains(name)
         };
-        for name in abandoned_copies(&self.models, &listed, is_unwanted, pomona_clocks::settled_s()) {
+        for name in
+            in_place(|| abandoned_copies(&self.models, &listed, is_unwanted, pomona_clocks::settled_s()))
+        {
             tracing::info!(model = %name, "removing a partial copy that is no longer wanted");
             self.cancel(backlog, &name);
         }
@@ -304,8 +307,8 @@ impl FetchWorker {
 
         // A partial download would occupy the disk for good.
         let half = fetch_folder(&self.models, name);
-        if exists_as_spelt(&half)
-            && let Err(error) = std::fs::remove_dir_all(&half)
+        if in_place(|| exists_as_spelt(&half))
+            && let Err(error) = crate::files::remove(&half)
         {
             tracing::warn!(model = %name, %error, "failed to remove the partial copy");
         }
@@ -328,7 +331,7 @@ impl FetchWorker {
     ) -> Result<(), FetchError> {
         let (name, digests) = (&order.record.name, &order.record.digests);
         stop.run_until_cancelled(self.writable(name)).await.ok_or(FetchError::Stopped)??;
-        if self.has_arrived(&order.record) {
+        if in_place(|| self.has_arrived(&order.record)) {
             return Ok(());
         }
         let identity = self.credentials.identity(self.id).map_err(|error| {

@@ -437,8 +437,11 @@ impl Coordinator {
             let age = report_age(awake - at);
             let mut signals = NodeSignals::of(report, connected.gate_counters.clone(), age);
             (signals.speeds, signals.audience) = (connected.speeds, connected.audience);
-            if let illness @ Some(_) = connected.facts.illness {
-                signals.facts = Arc::new(NodeFacts { illness, ..NodeFacts::default() });
+            let NodeFacts { illness, without_room_to_wake, .. } = &connected.facts;
+            if illness.is_some() || !without_room_to_wake.is_empty() {
+                let without_room_to_wake = without_room_to_wake.clone();
+                signals.facts =
+                    Arc::new(NodeFacts { illness: *illness, without_room_to_wake, ..NodeFacts::default() });
             }
             Some((*id, signals))
         });

@@ -76,6 +76,8 @@ pub struct World {
     pub book: Book,
     /// Steps of the offload ladder: when, which node, from where and to where.
     pub shed_levels: Vec<(u64, NodeId, ShedLevel, ShedLevel)>,
+    /// The loads that plans have ordered.
+    pub model_loads: usize,
 }
 
 pub fn address(coordinator: u64) -> SocketAddr {
@@ -109,6 +111,7 @@ impl World {
             broken: Vec::new(),
             book: Book::default(),
             shed_levels: Vec::new(),
+            model_loads: 0,
         };
         for node in &mut world.nodes {
             node.engine.seed_noise(Random::new(seed ^ node.id.bits() as u64));
@@ -443,6 +446,7 @@ impl World {
         if self.log.leader.is_some_and(|leader| self.reaches(number, leader)) {
             self.check(number, &command);
             if let Command::Replan { step, .. } = &command {
+                self.model_loads += step.moves.iter().filter(|one| one.load).count();
                 for one in &step.moves {
                     let what = if one.load { "load" } else { "unload" };
                     let (model, node, why) = (&one.model, one.node.short(), &one.reason);

@@ -141,6 +141,7 @@ impl<W: Write> Scripted<W> {
             | EngineCommand::Pace(_)
             | EngineCommand::AgentPace(_)
             | EngineCommand::MemoryShare(_)
+            | EngineCommand::Reserve { .. }
             | EngineCommand::Slos(_)
             | EngineCommand::Speculation(_)
             | EngineCommand::DiskCache(_)

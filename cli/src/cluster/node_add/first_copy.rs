@@ -143,6 +143,7 @@ mod tests {
             used_s,
             holders: Vec::new(),
             unplaced: None,
+            unmet_pins: Vec::new(),
         }
     }
 

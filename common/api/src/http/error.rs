@@ -39,6 +39,7 @@ pub(crate) fn outcome_of(failure: &Failure) -> RequestOutcome {
         | Failure::TooLarge { .. }
         | Failure::ContextExceeded { .. }
         | Failure::SlowReader
+        | Failure::CrashesEngines { .. }
         | Failure::BadAnswer(_) => RequestOutcome::Rejected,
         Failure::GpuLimited(GpuRefusal { should_shorten: false, .. })
         | Failure::ModelNotLoaded { .. }
@@ -148,7 +149,10 @@ impl RetryCause {
             | Failure::CloudLost { .. }
             | Failure::NoCloud { .. }
             | Failure::Internal { .. } => Some(Self::Interrupted),
-            Failure::Invalid { .. } | Failure::TooLarge { .. } | Failure::BadAnswer(_) => None,
+            Failure::Invalid { .. }
+            | Failure::TooLarge { .. }
+            | Failure::BadAnswer(_)
+            | Failure::CrashesEngines { .. } => None,
         }
     }
 
@@ -268,7 +272,9 @@ impl ErrorReply {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(wait));
         }
         // The SDKs retry every other 5xx, and would send a whole upload twice more.
-        if matches!(self.status, StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE) {
+        if matches!(self.status, StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE)
+            || self.code == CRASHES_ENGINES
+        {
             headers.insert("x-should-retry", HeaderValue::from_static("false"));
         }
         if self.status == StatusCode::UNAUTHORIZED {
@@ -389,6 +395,7 @@ fn anthropic_context_message(tokens: u32, context: u32) -> String {
     format!("prompt is too long: {needed} tokens > {context} maximum")
 }
 
+const CRASHES_ENGINES: &str = "prompt_crashes_engines";
 const NODE_NOT_READY: (StatusCode, &str, &str) =
     (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "node_not_ready");
 
@@ -420,6 +427,9 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
             (StatusCode::SERVICE_UNAVAILABLE, "service_unavailable_error", "cluster_unreachable")
         }
         Failure::NodeNotReady { .. } => NODE_NOT_READY,
+        Failure::CrashesEngines { .. } => {
+            (StatusCode::UNPROCESSABLE_ENTITY, "invalid_request_error", CRASHES_ENGINES)
+        }
         Failure::CloudLost { .. } => (StatusCode::BAD_GATEWAY, "service_unavailable_error", "cloud_lost"),
         Failure::SlowReader => (StatusCode::REQUEST_TIMEOUT, "timeout_error", "slow_reader"),
         Failure::StepFailed { .. } | Failure::DeviceFailed { .. } => {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
 use pomona_common::failure::InvalidCode;
@@ -22,12 +22,15 @@ use crate::pipeline::fill;
 use crate::pipeline::prewarm::{self, Prewarm};
 use crate::pipeline::resolve::resolve;
 use crate::pipeline::running::Running;
-use crate::pipeline::start::Start;
+use crate::pipeline::start::{Prepared, Start};
 use crate::request::body::Lease;
 use crate::request::completion::{CompletionRequest, Endpoint};
 use crate::telemetry::caller_semaphore::CallerPermit;
 use crate::telemetry::reported::Reported;
 use crate::telemetry::usage::Tally;
+
+/// Longest time for which a request waits for a newer version's tokenizer. Without it, this machine answers.
+const NEWER_VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The model and class of a request, if the caller may have both.
 fn authorize<B: Backend>(
@@ -72,15 +75,19 @@ pub(crate) async fn begin<B: Backend>(
     let permit = admit(&**backend, caller, class, class_reason).inspect_err(note_refusal)?;
     let lane = (class, body_bytes + request.stored_bytes);
     let may_prewarm = prewarm::may_follow(&request, class, headers);
-    let (request, resolved) =
-        resolve(&**backend, request, &model, lane, caller, may_prewarm).await.inspect_err(note_refusal)?;
-    lease.shrink_to(&request);
+    let prepare = async |request, model: ModelRecord| {
+        let (request, resolved) = resolve(&**backend, request, &model, lane, caller, may_prewarm).await?;
+        let sampling = sampling_for(&**backend, &request, &model).await;
+        Ok::<_, Refusal>(Prepared { model, request, resolved, sampling })
+    };
+    let newer = backend.newer_version(&model).map(|listed| prepare(request.clone(), listed));
+    let newer =
+        newer.map(|newer| async { tokio::time::timeout(NEWER_VERSION_TIMEOUT, newer).await.ok()?.ok() });
+    let prepared = prepare(request, model.clone()).await.inspect_err(note_refusal)?;
+    lease.shrink_to(&prepared.request);
     let mut start = Start {
-        sampling: sampling_for(&**backend, &request, &model).await,
+        prepared,
         id,
-        request: &request,
-        resolved: &resolved,
-        model: &model,
         class: (class, class_reason),
         caller,
         origin: origin_of(&**backend, caller),
@@ -91,9 +98,10 @@ pub(crate) async fn begin<B: Backend>(
         longest: u32::MAX,
     };
     let (streams, plans) =
-        start.generate(&**backend, reservation.as_ref()).await.inspect_err(note_refusal)?;
+        start.generate(&**backend, reservation.as_ref(), newer).await.inspect_err(note_refusal)?;
     let asked = start.info(&streams, began, backend.slo(class));
     let unseen_images = start.unseen_images(&streams);
+    let Prepared { model, request, resolved, .. } = start.prepared;
     Ok(Running {
         waits: backend.slo(class).queue_bound().wait,
         timeouts: backend.timeouts(),

@@ -33,6 +33,15 @@ impl AnswerPlan {
     }
 
     pub(crate) async fn start<B: Backend>(self, backend: &B) -> Result<GenerationStream, Failure> {
+        self.start_either(backend, None).await
+    }
+
+    /// With `newer`, only this machine gets the plan's own request.
+    pub(crate) async fn start_either<B: Backend>(
+        self,
+        backend: &B,
+        newer: Option<Request>,
+    ) -> Result<GenerationStream, Failure> {
         let Self { mut work, for_clouds, seed, .. } = self;
         let choice = work.choice;
         let own_text = |shared: &TextRequest| TextRequest { choice, seed, ..shared.clone() };
@@ -44,7 +53,11 @@ impl AnswerPlan {
             backend.fill_cache(work).await
         } else {
             let text = for_clouds.map(|shared| own_text(&shared));
-            backend.generate(work, text.as_ref().map_err(|why| *why)).await
+            let text = text.as_ref().map_err(|why| *why);
+            match newer {
+                Some(newer) => backend.generate_either(work, newer, text).await,
+                None => backend.generate(work, text).await,
+            }
         }
     }
 }

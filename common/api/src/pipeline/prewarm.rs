@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use futures_util::future::BoxFuture;
+use pomona_common::request::common_prefix;
 use pomona_common::{Class, Failure, Hints, NodeId, Request, Sampling, Seek, Task, limits};
 use pomona_text::Message;
 use tokio::sync::Semaphore;
@@ -96,12 +97,14 @@ fn next_start(
     };
 
     let ResolvedPrompt { ids, mut images, mut boundaries, .. } = with_question("a")?;
-    let unchanged = common_len(&ids, &answered.prompt);
+    let unchanged = common_prefix(&ids, &answered.prompt) as usize;
     if answered.prompt.len() - unchanged < MIN_CHANGED_TOKENS {
         return None;
     }
     // The last common token may join the question's first word.
-    let end = common_len(&ids, &with_question("b")?.ids).checked_sub(1).filter(|end| *end > unchanged)?;
+    let end = (common_prefix(&ids, &with_question("b")?.ids) as usize)
+        .checked_sub(1)
+        .filter(|end| *end > unchanged)?;
     images.retain(|image| image.end as usize <= end);
 
     // A client may send the answer back in another form, so the last checkpoint lies before it.
@@ -118,8 +121,4 @@ fn next_start(
         hints: Hints { boundaries, origin, ingress, ..Hints::default() },
         ..answered
     })
-}
-
-fn common_len(a: &[u32], b: &[u32]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

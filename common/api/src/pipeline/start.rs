@@ -24,14 +24,19 @@ use crate::pipeline::resolve::{Resolved, ResolvedPrompt};
 use crate::request::completion::CompletionRequest;
 use crate::telemetry::usage::RequestInfo;
 
-/// A resolved request, before its answers are started.
-pub(super) struct Start<'a> {
+/// A request that is resolved for one version of its model.
+pub(super) struct Prepared {
+    pub(super) model: ModelRecord,
+    pub(super) request: CompletionRequest,
+    pub(super) resolved: Resolved,
     /// The request's, with the model's defaults.
     pub(super) sampling: Sampling,
+}
+
+/// A resolved request, before its answers are started.
+pub(super) struct Start<'a> {
+    pub(super) prepared: Prepared,
     pub(super) id: RequestId,
-    pub(super) request: &'a CompletionRequest,
-    pub(super) resolved: &'a Resolved,
-    pub(super) model: &'a ModelRecord,
     pub(super) class: (Class, ClassReason),
     pub(super) caller: &'a Caller,
     pub(super) origin: Option<NodeId>,
@@ -45,11 +50,13 @@ pub(super) struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Starts the first answers; also returns the plans of all.
+    /// Starts the first answers; also returns the plans of all. `newer` prepares the request for the catalogue's version,
+    /// if this machine's is older.
     pub(super) async fn generate<B: Backend>(
         &mut self,
         backend: &B,
         reservation: Option<&KeyReservation>,
+        newer: Option<impl Future<Output = Option<Prepared>>>,
     ) -> Result<(Vec<GenerationStream>, Vec<AnswerPlan>), Refusal> {
         if let Some(reservation) = reservation {
             self.reserve(reservation)?;
@@ -59,12 +66,24 @@ impl Start<'_> {
             Span::current().record("task", first.work.task.name());
         }
 
+        let mut first = None;
+        let may_leave =
+            || plans.first().is_some_and(|plan| !plan.is_cache_fill && backend.may_leave(&plan.work));
+        if let Some(newer) = newer.filter(|_| may_leave())
+            && let Some(newer) = newer.await
+        {
+            first = self.start_either(backend, &mut plans, newer).await?;
+        }
+
         let mut streams = Vec::new();
         for plan in plans.iter_mut().take(limits::GUARANTEED_CHOICES) {
-            let stream = plan.clone().start(backend).await?;
+            let stream = match first.take() {
+                Some(stream) => stream,
+                None => plan.clone().start(backend).await?,
+            };
             // A node has come back, and must not answer without images that it could see.
-            if self.resolved.is_vision_unknown && stream.source.node().is_some() {
-                require_blind(backend, self.model).await?;
+            if self.prepared.resolved.is_vision_unknown && stream.source.node().is_some() {
+                require_blind(backend, &self.prepared.model).await?;
             }
             streams.push(stream);
             let charged = std::mem::take(&mut plan.charged_tokens);
@@ -75,22 +94,44 @@ impl Start<'_> {
         Ok((streams, plans))
     }
 
+    /// Starts the first answer here, or elsewhere with the newer version. All other answers then have its version.
+    async fn start_either<B: Backend>(
+        &mut self,
+        backend: &B,
+        plans: &mut Vec<AnswerPlan>,
+        newer: Prepared,
+    ) -> Result<Option<GenerationStream>, Failure> {
+        let own = std::mem::replace(&mut self.prepared, newer);
+        let newer_plans = self.plan().unwrap_or_default();
+        let newer = std::mem::replace(&mut self.prepared, own);
+        let Some((here, elsewhere)) = plans.first().zip(newer_plans.first()) else {
+            return Ok(None);
+        };
+
+        let stream = here.clone().start_either(backend, Some(elsewhere.work.clone())).await?;
+        if stream.source.node() != self.own_node {
+            (self.prepared, *plans) = (newer, newer_plans);
+        }
+        Ok(Some(stream))
+    }
+
     fn plan(&self) -> Result<Vec<AnswerPlan>, Failure> {
-        let seed = if self.request.seeded { self.request.sampling.seed } else { random() as u64 };
+        let seed =
+            if self.prepared.request.seeded { self.prepared.request.sampling.seed } else { random() as u64 };
         let mut plans = Vec::new();
-        for (nth, prompt) in self.resolved.prompts.iter().enumerate() {
+        for (nth, prompt) in self.prepared.resolved.prompts.iter().enumerate() {
             let text = self.text(nth, prompt)?.map(Arc::new);
             let for_clouds = text.clone().and_then(|text| self.check_clouds(prompt).map(|()| text));
 
-            for choice in 0..self.request.choices {
+            for choice in 0..self.prepared.request.choices {
                 // Answers to one prompt differ; the first of them is the one that `n = 1` would give.
                 let seed = seed.wrapping_add(u64::from(choice));
-                let is_charged = choice == 0 || self.request.scores_prompt();
+                let is_charged = choice == 0 || self.prepared.request.scores_prompt();
                 plans.push(AnswerPlan {
                     work: self.work(self.task(text.as_ref().ok()), prompt, plans.len() as u32, seed),
                     for_clouds: for_clouds.clone(),
-                    seed: self.request.seeded.then_some(seed),
-                    is_cache_fill: fill::is_cache_fill(self.request),
+                    seed: self.prepared.request.seeded.then_some(seed),
+                    is_cache_fill: fill::is_cache_fill(&self.prepared.request),
                     charged_tokens: if is_charged { prompt.tokens } else { 0 },
                 });
             }
@@ -118,9 +159,9 @@ impl Start<'_> {
     /// Images of the request that some of its answers are made without.
     pub(super) fn unseen_images(&self, streams: &[GenerationStream]) -> u32 {
         if streams.iter().all(|stream| stream.source.node().is_some()) {
-            self.request.image_notes - self.resolved.images()
+            self.prepared.request.image_notes - self.prepared.resolved.images()
         } else {
-            self.request.image_notes
+            self.prepared.request.image_notes
         }
     }
 
@@ -129,12 +170,12 @@ impl Start<'_> {
             request: self.id,
             source: first_source(streams),
             key: self.caller.key(),
-            model: self.model.name.clone(),
+            model: self.prepared.model.name.clone(),
             class: self.class.0,
             class_reason: self.class.1,
             began,
-            prompt_tokens: self.resolved.prompts.iter().map(|prompt| prompt.tokens).sum(),
-            choices: self.resolved.prompts.len() as u32 * self.request.choices,
+            prompt_tokens: self.prepared.resolved.prompts.iter().map(|prompt| prompt.tokens).sum(),
+            choices: self.prepared.resolved.prompts.len() as u32 * self.prepared.request.choices,
             slo,
             line: self.caller.line(),
         }
@@ -143,23 +184,24 @@ impl Start<'_> {
     /// Reserves what a request may take from the limits of its key. Without a length from the client, an answer is as
     /// long as they allow, up to the default length. Lines of batch jobs are never shortened.
     fn reserve(&mut self, reservation: &KeyReservation) -> Result<(), Denied> {
-        let (prompts, choices) = (&self.resolved.prompts, u64::from(self.request.choices));
-        let reads = if self.request.scores_prompt() { choices } else { 1 };
+        let (prompts, choices) = (&self.prepared.resolved.prompts, u64::from(self.prepared.request.choices));
+        let reads = if self.prepared.request.scores_prompt() { choices } else { 1 };
         let prompt_tokens: u64 = prompts.iter().map(|prompt| u64::from(prompt.tokens) * reads).sum();
         let answers = prompts.len() as u64 * choices;
         if let Some(terms) = self.caller.terms().filter(|_| self.caller.is_line()) {
             let longest = prompts.iter().map(|prompt| u64::from(self.max_tokens(prompt)));
             let longest = longest.sum::<u64>() * choices;
-            let asked = self.request.max_tokens.is_some().then_some(longest);
-            let tokens = line_reservation(terms, &self.model.name, prompt_tokens, (asked, answers));
+            let asked = self.prepared.request.max_tokens.is_some().then_some(longest);
+            let tokens = line_reservation(terms, &self.prepared.model.name, prompt_tokens, (asked, answers));
             reservation.reserve(tokens)?;
             let is_covered = asked.is_some_and(|asked| tokens >= prompt_tokens + asked);
             return if is_covered { Ok(()) } else { reservation.check_open_line() };
         }
-        let is_open = self.request.max_tokens.is_none() || self.request.has_default_length;
+        let is_open = self.prepared.request.max_tokens.is_none() || self.prepared.request.has_default_length;
         let terms = self.caller.terms().filter(|_| is_open);
-        let lengths =
-            terms.and_then(|terms| default_answer_lengths(terms, &self.model.name, prompt_tokens, answers));
+        let lengths = terms.and_then(|terms| {
+            default_answer_lengths(terms, &self.prepared.model.name, prompt_tokens, answers)
+        });
         let mut reserved = Ok(());
         for longest in lengths.map_or(vec![u32::MAX], Vec::from) {
             self.longest = longest;
@@ -174,19 +216,19 @@ impl Start<'_> {
 
     /// Longest answer: what the client says, and what the context leaves.
     fn max_tokens(&self, prompt: &ResolvedPrompt) -> u32 {
-        let room = match self.resolved.text {
-            Some(_) => self.model.context.saturating_sub(prompt.tokens).max(1),
+        let room = match self.prepared.resolved.text {
+            Some(_) => self.prepared.model.context.saturating_sub(prompt.tokens).max(1),
             // An adopted server counts the tokens.
-            None => self.model.context,
+            None => self.prepared.model.context,
         };
-        let asked = self.request.max_tokens.unwrap_or(u32::MAX);
+        let asked = self.prepared.request.max_tokens.unwrap_or(u32::MAX);
         asked.min(self.longest).clamp(1, room)
     }
 
     /// The same of a cloud, where each token costs.
     fn usual_tokens(&self, prompt: &ResolvedPrompt) -> u32 {
         let max = self.max_tokens(prompt);
-        match self.request.max_tokens {
+        match self.prepared.request.max_tokens {
             Some(_) => max,
             None => max.min(limits::DEFAULT_MAX_TOKENS),
         }
@@ -203,27 +245,27 @@ impl Start<'_> {
             caller: self.caller,
             pools: self.pools.clone(),
             class: self.class.0,
-            model: self.model,
+            model: &self.prepared.model,
             prompt_tokens: prompt.tokens,
-            max_tokens: if self.model.digests.is_adopted() {
+            max_tokens: if self.prepared.model.digests.is_adopted() {
                 self.max_tokens(prompt)
             } else {
                 self.usual_tokens(prompt)
             },
         };
-        let text = as_text(&context, self.request, &self.request.prompts[nth]);
-        if let (true, Err(why)) = (self.model.digests.is_adopted(), &text) {
-            let text = format!("`{}` runs on an adopted server: {why}", self.model.name);
+        let text = as_text(&context, &self.prepared.request, &self.prepared.request.prompts[nth]);
+        if let (true, Err(why)) = (self.prepared.model.digests.is_adopted(), &text) {
+            let text = format!("`{}` runs on an adopted server: {why}", self.prepared.model.name);
             return Err(Failure::invalid("", InvalidCode::Unsupported, text));
         }
         Ok(text)
     }
 
     fn stop_tokens(&self) -> Vec<u32> {
-        let Some(text) = &self.resolved.text else {
+        let Some(text) = &self.prepared.resolved.text else {
             return Vec::new();
         };
-        let (request, mut tokens) = (self.request, Vec::new());
+        let (request, mut tokens) = (&self.prepared.request, Vec::new());
         if !request.ignore_eos {
             if fill::is_fill(request) {
                 tokens.extend(text.fill_end_tokens());
@@ -249,8 +291,8 @@ impl Start<'_> {
     /// An adopted server gets the request as text, and scores a prompt itself.
     fn task(&self, text: Option<&Arc<TextRequest>>) -> Task {
         match text {
-            Some(text) if self.model.digests.is_adopted() => Task::Forward(text.clone()),
-            _ if self.request.scores_prompt() => Task::Score,
+            Some(text) if self.prepared.model.digests.is_adopted() => Task::Forward(text.clone()),
+            _ if self.prepared.request.scores_prompt() => Task::Score,
             _ => Task::Generate,
         }
     }
@@ -259,12 +301,12 @@ impl Start<'_> {
     fn work(&self, task: Task, prompt: &ResolvedPrompt, choice: u32, seed: u64) -> Request {
         let (class, class_reason) = self.class;
         // An engine has one setting for the prompt and the answer.
-        let top_logprobs = self.sampling.top_logprobs.max(self.request.prompt_logprobs);
+        let top_logprobs = self.prepared.sampling.top_logprobs.max(self.prepared.request.prompt_logprobs);
         Request {
             id: self.id,
             choice,
-            model: self.model.name.clone(),
-            digests: self.model.digests.clone(),
+            model: self.prepared.model.name.clone(),
+            digests: self.prepared.model.digests.clone(),
             class,
             class_reason,
             task,
@@ -273,7 +315,7 @@ impl Start<'_> {
             resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
             stop_tokens: self.stop_tokens(),
-            sampling: Sampling { seed, top_logprobs, ..self.sampling.clone() }
+            sampling: Sampling { seed, top_logprobs, ..self.prepared.sampling.clone() }
                 .forbidding(&prompt.forbidden_tokens),
             grammar: prompt.grammar.clone(),
             cache_salt: self.caller.cache_salt(),
@@ -283,7 +325,7 @@ impl Start<'_> {
                 boundaries: prompt.boundaries.clone(),
                 is_first_turn: prompt.is_first_turn,
                 has_long_question: prompt.has_long_question,
-                loop_guard: !self.request.ignore_eos,
+                loop_guard: !self.prepared.request.ignore_eos,
                 excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
                 only_nodes: self.only_nodes.to_vec(),
                 origin: self.origin,

@@ -41,7 +41,7 @@ impl Cluster<'_> {
                 candidates.push(Candidate {
                     node: node.id,
                     line: node.report_age.line,
-                    // It may not have reported yet.
+                    // A planned node may not have reported yet.
                     drawbacks: drawbacks.without(Drawback::Late),
                     health,
                     queued: 0,

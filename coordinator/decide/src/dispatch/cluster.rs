@@ -33,6 +33,7 @@ pub struct NodeSnapshot {
     pub report: Option<Arc<NodeReport>>,
     pub report_age: ReportAge,
     pub illness: Option<Illness>,
+    pub lacks_room_to_wake: bool,
     pub in_flight: InFlightRequests,
     /// Requests other than batch that have ended, and that the report may still count.
     pub just_ended: u32,
@@ -50,13 +51,8 @@ pub struct NodeSnapshot {
 
 impl Cluster<'_> {
     pub(crate) fn drawbacks(&self, node: &NodeSnapshot, model: &ModelName) -> Drawbacks {
-        let NodeSnapshot { report_age, illness, .. } = *node;
-        self.state.drawbacks(
-            node.id,
-            Vitals { report_age, illness, lacks_room_to_wake: false },
-            model,
-            self.now_s,
-        )
+        let NodeSnapshot { report_age, illness, lacks_room_to_wake, .. } = *node;
+        self.state.drawbacks(node.id, Vitals { report_age, illness, lacks_room_to_wake }, model, self.now_s)
     }
 }
 

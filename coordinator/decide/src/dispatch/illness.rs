@@ -23,6 +23,10 @@ impl Cluster<'_> {
         let having = |effect| all.with_effect(effect, Purpose::Request(request.class));
         let (last, is_last_of_kind) = (having(Effect::Last), !having(Effect::LastOfKind).is_empty());
 
+        if request.hints.lost_on.contains(&node.id) {
+            return (last.with(Drawback::Failing), Health::Well);
+        }
+
         let is_new = request.seek == Seek::Any && request.resume.is_empty();
         // The report that withdraws the wish comes up to a second after the trial's start.
         let may_be_trial = is_new && node.in_flight.total() == 0;

@@ -49,9 +49,7 @@ impl Cluster<'_> {
     /// Says why a rented node that could answer the request lacks its model.
     fn unpublished_note(&self, request: &Request) -> Option<String> {
         let (state, model) = (self.state, &request.model);
-        let is_rented =
-            |id: &NodeId| state.nodes.get(id).is_some_and(|record| record.role == MachineRole::Rented);
-        let mut rented = self.nodes.iter().map(|node| node.id).filter(is_rented);
+        let mut rented = self.nodes.iter().map(|node| node.id).filter(|id| state.is_rented(*id));
         let is_kept_off = state.unpublished.contains(&state.catalogue.get(model)?.digests.weights)
             && state.placement.policy(model).pools.is_empty()
             && rented.any(|id| state.rank_for(RequestScope::of(request), id, Audience::Team).is_some());

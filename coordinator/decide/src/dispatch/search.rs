@@ -25,7 +25,7 @@ impl Search<'_> {
         for candidate in
             candidates.iter_mut().filter(|c| c.health == Health::OnTrial && !self.may_be_trial(c.node))
         {
-            candidate.drawbacks = candidate.drawbacks.iter().chain([Drawback::Failing]).collect();
+            candidate.drawbacks = candidate.drawbacks.with(Drawback::Failing);
             candidate.health = Health::Well;
         }
 
@@ -89,6 +89,12 @@ impl Cluster<'_> {
 /// Whether a request with these [candidates](Cluster::candidates) first waits for a planned node to connect.
 pub fn waits_for_replica(request: &Request, candidates: &[Candidate]) -> bool {
     candidates.is_empty() && !request.seek.is_optional()
+}
+
+/// Whether a request may get its model loaded on a further node, because all that are worth asking keep failing.
+pub fn needs_further_replica(request: &Request, candidates: &[Candidate]) -> bool {
+    !request.seek.is_optional()
+        && candidates.iter().all(|candidate| candidate.drawbacks.contains(Drawback::Failing))
 }
 
 /// Whether a request moves an answer that has begun away from a target that still generates it.

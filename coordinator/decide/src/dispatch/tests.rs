@@ -96,6 +96,7 @@ impl Scene {
                 report: Some(report.clone()),
                 report_age: ReportAge::NOW,
                 illness: None,
+                lacks_room_to_wake: false,
                 in_flight: InFlightRequests::default(),
                 just_ended: 0,
                 surplus_answers: 0,

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use pomona_common::{MachineRole, ModelRecord, NodeId};
+use pomona_routing::{Drawback, Drawbacks, Effect};
 
 use crate::planner::Planning;
 use crate::planner::claims::{SHARED_REPLICAS, UNUSED_S};
@@ -10,6 +11,7 @@ use crate::planner::obstacle::Obstacle;
 use crate::planner::order::{Claim, Reason, Want};
 use crate::planner::rejection::Rejected;
 use crate::planner::site::Site;
+use crate::records::placement::Replicas;
 
 /// Maximum number of nodes that may be copying weights at once. No automatic copy starts at this limit.
 pub const MAX_CONCURRENT_COPIES: usize = 4;
@@ -29,11 +31,13 @@ pub(super) struct Grant<'a> {
 /// The cost of a grant. Compared field by field; the smallest wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
+    last: Drawbacks,
     strongest_victim: Option<Claim>,
     awaits_answers: bool,
     latest_use_s: Option<u64>,
     victims: usize,
     is_laptop: bool,
+    last_of_kind: Drawbacks,
     shortens_offered_context: bool,
     points: Reverse<i64>,
 }
@@ -55,14 +59,16 @@ impl<'a> Planning<'a> {
 
     fn cost(&self, site: &Site<'a>, want: &Want<'a>, victims: &[&'a ModelRecord]) -> Cost {
         // A policy's replicas go by score alone, as `remove_surplus` does.
-        let has_drawbacks = want.reason >= Reason::Requested;
+        let is_automatic = want.reason >= Reason::Requested;
         Cost {
+            last: site.against_replica(&want.model.name, Effect::Last),
             strongest_victim: victims.iter().map(|victim| self.claim(site, victim)).max(),
             awaits_answers: site.awaits_answers(victims),
             latest_use_s: victims.iter().map(|victim| self.state.placement.used_s(&victim.name)).max(),
             victims: victims.len(),
-            is_laptop: has_drawbacks && site.record.role == MachineRole::Laptop,
-            shortens_offered_context: has_drawbacks && self.shortens_offered_context(site, want.model, &[]),
+            is_laptop: is_automatic && site.record.role == MachineRole::Laptop,
+            last_of_kind: site.against_replica(&want.model.name, Effect::LastOfKind),
+            shortens_offered_context: is_automatic && self.shortens_offered_context(site, want.model, &[]),
             points: Reverse(self.score(site, want.model, &want.policy).points),
         }
     }
@@ -82,7 +88,9 @@ impl<'a> Planning<'a> {
             ) => self.victims(site, want, shortage)?,
             Err(rejected) => return Err(Obstacle::Rejected(rejected)),
         };
-        if site.has_given_up(want.model) && (want.waiter.is_some() || !victims.is_empty()) {
+        // A counted replica that fails is unloaded, and must not come back at once.
+        let is_counted = want.policy.replicas != Replicas::Everywhere;
+        if site.has_given_up(want.model) && (want.waiter.is_some() || !victims.is_empty() || is_counted) {
             return Err(Obstacle::HasFailed);
         }
         if want.waiter.is_some() {
@@ -144,7 +152,7 @@ impl<'a> Planning<'a> {
         Ok(victims)
     }
 
-    fn may_evict(&self, site: &Site<'a>, want: &Want<'a>, held: &ModelRecord, claim: Claim) -> bool {
+    fn may_evict(&self, site: &Site<'a>, want: &Want<'a>, held: &'a ModelRecord, claim: Claim) -> bool {
         let (name, is_in_use) = (&held.name, matches!(claim, Claim::InUse(_)));
         let Some(is_line) = want.waiter.map(|waiter| waiter.request.hints.is_job_line) else {
             let is_within_floor = || {
@@ -152,12 +160,30 @@ impl<'a> Planning<'a> {
                     || self.other_shared_replicas(site, name).count() < SHARED_REPLICAS
             };
             let is_spared = want.claim == Claim::JobShare && !site.lacks_source(held) && is_within_floor();
-            return claim < want.claim && !is_spared;
+            let yields_to_pin = want.reason == Reason::Pin && claim == Claim::Needed;
+            return (claim < want.claim && !is_spared) || (yields_to_pin && self.can_move(site, held));
         };
 
         // Requests of one class take turns, which the node times.
         let has_turn = claim < want.claim || (is_in_use && claim == want.claim);
         has_turn && !(is_line && site.awaits_first_line(held))
+    }
+
+    /// Whether a rack or rented Mac would take a needed replica's place. Without a count, one that has the model does.
+    fn can_move(&self, site: &Site<'a>, model: &'a ModelRecord) -> bool {
+        let moved = self.want(model, (Reason::People, Claim::Needed));
+        let is_shared = |other: &Site<'a>| {
+            other.record.role != MachineRole::Laptop
+                && other.node.audience.is_team()
+                && other.stands_in(&model.name)
+        };
+        let may_take = |other: &Site<'a>| {
+            is_shared(other) && (other.takes_copies() || !other.needs_automatic_copy(&moved))
+        };
+        let has_other = || self.other_replicas(site, &model.name).any(is_shared);
+
+        (moved.policy.replicas == Replicas::Everywhere && has_other())
+            || self.choose(&moved, may_take).is_some()
     }
 
     /// Whether a node evicts only leftovers for a want, because the want may not be its owner's.
@@ -175,11 +201,13 @@ impl<'a> Planning<'a> {
         (is_laptop || !site.node.audience.is_team()) && !(is_lone && want.is_in_demand)
     }
 
-    /// Whether a model has failed on two nodes and runs on none. Such a model would empty one node after another.
-    fn loads_nowhere(&self, model: &ModelRecord) -> bool {
+    /// Whether a model has failed on two nodes and runs on none. Such a model would empty one node after another. An
+    /// engine that keeps failing counts, since the model may be the cause.
+    pub(super) fn loads_nowhere(&self, model: &ModelRecord) -> bool {
         let holders = || self.holders(&model.name);
-        holders().filter(|site| site.has_failed(model)).nth(1).is_some()
-            && !holders().any(|site| site.node.loaded.contains(&model.name))
+        let is_failing = |site: &Site<'a>| site.drawbacks(&model.name).contains(Drawback::Failing);
+        holders().filter(|site| site.has_failed(model) || is_failing(site)).nth(1).is_some()
+            && !holders().any(|site| site.node.loaded.contains(&model.name) && !is_failing(site))
     }
 
     fn may_start_copy(&self, model: &ModelRecord) -> bool {

@@ -47,22 +47,37 @@ impl<'a> Planning<'a> {
         }
     }
 
+    /// The strongest want for a replica that the node lacks, or else that of a stored model.
+    pub(super) fn strongest_want(&self, site: &Site<'a>, model: &'a ModelRecord) -> Want<'a> {
+        let stored = self.want(model, STORED);
+        let level = ORDER.into_iter().find(|(reason, _)| self.applies(*reason, site, &stored));
+        self.want(model, level.unwrap_or(STORED))
+    }
+
     /// Whether a reason speaks for a replica that the node holds, or else for a new one.
     pub(super) fn applies(&self, reason: Reason, site: &Site<'a>, want: &Want<'a>) -> bool {
         let Want { model, ref policy, is_in_demand, .. } = *want;
         let (name, is_team) = (&model.name, site.node.audience.is_team());
         let is_held = || site.holds.contains(name);
         let is_place = |site: &Site<'a>| site.node.audience.is_team() && site.stored(model).is_some();
-        let staying = || self.staying(model, policy);
-        let of_team = || staying().filter(|other| other.node.audience.is_team()).count();
+        let others = || self.staying(model, policy).filter(|other| other.id != site.id);
+        let of_team = || others().filter(|other| other.node.audience.is_team());
 
         match (reason, policy.replicas) {
             (Reason::Pin, _) => policy.pins.contains(&site.id),
             // `remove_surplus` ends the replicas beyond the count.
-            (Reason::Count, Replicas::Count(count)) => is_held() || (is_team && of_team() < count as usize),
-            (Reason::CountForOwner, Replicas::Count(count)) => {
-                !is_team && of_team() == 0 && staying().count() < count as usize
+            (Reason::Count, Replicas::Count(_)) if is_held() && !site.is_owners_copy(model, policy) => true,
+            (Reason::Count, Replicas::Count(count)) => {
+                // An owner's copy spares the team a further copy, but no load on a shared machine.
+                let is_shared_load = site.record.role != MachineRole::Laptop && site.stored(model).is_some();
+                let counted =
+                    of_team().filter(|other| !(is_shared_load && other.is_owners_copy(model, policy)));
+                is_team && counted.count() < count as usize
             }
+            (Reason::CountForOwner, Replicas::Count(count)) => {
+                !is_team && of_team().next().is_none() && others().count() < count as usize
+            }
+            (Reason::Stored, Replicas::Count(_)) => site.is_owners_copy(model, policy),
             (Reason::Count | Reason::CountForOwner, _) | (_, Replicas::Count(_)) => false,
             (Reason::Requested, _) => {
                 is_in_demand && is_place(site) && !self.other_replicas(site, name).any(is_place)
@@ -141,7 +156,11 @@ impl<'a> Planning<'a> {
     }
 
     /// A replica that is still loading stands in for a wanted one, but makes no held one spare.
-    fn other_replicas(&self, site: &Site<'a>, model: &ModelName) -> impl Iterator<Item = &Site<'a>> {
+    pub(super) fn other_replicas(
+        &self,
+        site: &Site<'a>,
+        model: &ModelName,
+    ) -> impl Iterator<Item = &Site<'a>> {
         let is_held = site.holds.contains(model);
         self.holders(model).filter(move |other| {
             let is_ready = !is_held || other.node.loaded.contains(model);

@@ -2,13 +2,15 @@
 
 use std::fmt;
 
-use pomona_common::{ModelName, NodeId};
+use pomona_common::{ModelName, ModelRecord, NodeId};
 
 use crate::planner::Planning;
 use crate::planner::inventory::Inventory;
+use crate::planner::obstacle::Obstacle;
 use crate::planner::order::{Claim, Reason, STORED};
 use crate::planner::rejection::Rejected;
 use crate::planner::score::Score;
+use crate::planner::site::Site;
 use crate::records::placement::ModelPolicy;
 use crate::state::ClusterState;
 
@@ -84,18 +86,37 @@ pub fn explain(
             },
             (None, None) if !node.approved => Verdict::Cannot(Rejected::Unapproved),
             (None, None) => Verdict::Cannot(Rejected::Away),
-            (None, Some(site)) => match site.admits(&want, &[]) {
-                Ok(()) => Verdict::Could(planning.score(site, record, &want.policy)),
-                Err(Rejected::NotCopied) if site.takes_copies() => {
-                    let copy = planning.want(record, (Reason::Spare, Claim::Spare));
-                    let not_due =
-                        if want.is_in_demand { Rejected::CopyNotDue } else { Rejected::NotInDemand };
-                    Verdict::Cannot(site.admits(&copy, &[]).err().unwrap_or(not_due))
-                }
-                Err(rejected) => Verdict::Cannot(rejected),
-            },
+            (None, Some(site)) => planning.why_lacks(site, record),
         };
         nodes.push((*id, verdict));
     }
     Some(Explanation { used_s: state.placement.used_s(model), policy: want.policy, nodes })
+}
+
+impl<'a> Planning<'a> {
+    fn why_lacks(&self, site: &Site<'a>, model: &'a ModelRecord) -> Verdict {
+        let wanted = self.strongest_want(site, model);
+        let behind = match self.room(site, &wanted) {
+            _ if wanted.claim < Claim::Needed => None,
+            Err(Obstacle::HasFailed) => return Verdict::Cannot(Rejected::HasFailed),
+            Err(Obstacle::ModelStays(name)) => self.state.catalogue.get(name),
+            Err(Obstacle::IsPersonal) => site.held().max_by_key(|held| site.need(held)),
+            _ => None,
+        };
+        if let Some(held) = behind {
+            let claim = self.claim(site, held);
+            return Verdict::Cannot(Rejected::Occupied { by: held.name.clone(), claim });
+        }
+
+        let want = self.want(model, STORED);
+        match site.admits(&want, &[]) {
+            Ok(()) => Verdict::Could(self.score(site, model, &want.policy)),
+            Err(Rejected::NotCopied) if site.takes_copies() => {
+                let copy = self.want(model, (Reason::Spare, Claim::Spare));
+                let not_due = if want.is_in_demand { Rejected::CopyNotDue } else { Rejected::NotInDemand };
+                Verdict::Cannot(site.admits(&copy, &[]).err().unwrap_or(not_due))
+            }
+            Err(rejected) => Verdict::Cannot(rejected),
+        }
+    }
 }

@@ -74,6 +74,8 @@ pub struct NodeInventory {
     pub loaded: BTreeSet<ModelName>,
     /// Loaded models that take no memory until their next request.
     pub dormant: BTreeSet<ModelName>,
+    /// See [`NodeFacts::without_room_to_wake`].
+    pub without_room_to_wake: BTreeSet<ModelName>,
     /// Loaded models with running or waiting requests.
     pub busy: BTreeSet<ModelName>,
     /// Loaded models whose requests wait for a slot.
@@ -127,8 +129,12 @@ impl NodeInventory {
         role == MachineRole::Laptop && self.supply == Some(Supply::Battery)
     }
 
-    pub fn vitals(&self, _model: &ModelName) -> Vitals {
-        Vitals { report_age: self.report_age, illness: self.illness, lacks_room_to_wake: false }
+    pub fn vitals(&self, model: &ModelName) -> Vitals {
+        Vitals {
+            report_age: self.report_age,
+            illness: self.illness,
+            lacks_room_to_wake: self.without_room_to_wake.contains(model),
+        }
     }
 
     /// Whether a model's weights are in the node's memory now.
@@ -186,6 +192,7 @@ impl NodeInventory {
             dequantizes: report.dequantizes,
             loaded: models_with(|_| true),
             dormant: facts.dormant.clone(),
+            without_room_to_wake: facts.without_room_to_wake.clone(),
             busy: models_with(|model| model.running > 0 || model.waiting > 0),
             queued: models_with(|model| model.waiting > 0),
             batch_slots: report.engine.as_ref().map_or(0, batch_slots),

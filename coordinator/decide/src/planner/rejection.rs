@@ -6,6 +6,7 @@ use pomona_common::{MachineRole, ModelName};
 use pomona_routing::Drawback;
 
 use crate::copy_sources::CopyWait;
+use crate::planner::order::Claim;
 
 /// Why a node does not take a model.
 #[derive(Debug, Clone, PartialEq)]
@@ -84,6 +85,13 @@ pub enum Rejected {
         need: u64,
         /// Bytes available right now.
         available: u64,
+    },
+    /// The model's load has failed there lately, or on two other nodes.
+    HasFailed,
+    /// The model is needed there, and another one does not give up the memory.
+    Occupied {
+        by: ModelName,
+        claim: Claim,
     },
     /// The model was not requested, and would take KV memory that a loaded model needs.
     ShortensContext,
@@ -183,6 +191,8 @@ impl fmt::Display for Rejected {
             Rejected::NoMemoryNow { need, available } => {
                 write!(f, "needs {}, {} available now", Gib(*need), Gib(*available))
             }
+            Rejected::Occupied { by, claim } => write!(f, "`{by}` has the memory there (claim: {claim})"),
+            Rejected::HasFailed => f.write_str("the model has failed to load lately: see `pomona logs` there"),
             Rejected::Stopped => f.write_str("stopped with `pomona stop`, until a request needs it"),
             Rejected::Pressure(percent) => write!(f, "memory pressure {percent:.0} %"),
         }
@@ -223,6 +233,8 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         | Rejected::Relocated => 5,
         Rejected::TooLarge { .. } | Rejected::TooLargeForGpu { .. } | Rejected::NoDisk { .. } => 6,
         Rejected::NoMemoryNow { .. }
+        | Rejected::HasFailed
+        | Rejected::Occupied { .. }
         | Rejected::Pressure(_)
         | Rejected::ShortensContext
         | Rejected::CrowdsContext => 7,

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use pomona_common::{ModelName, ModelRecord, NodeId};
+use pomona_routing::Effect;
 
 use crate::planner::Planning;
 use crate::planner::order::Claim;
@@ -104,7 +105,11 @@ impl<'a> Planning<'a> {
     /// for the model or unable to load it. The removal waits until enough other replicas are loaded. On a draining node
     /// it waits only until the drain deadline, unless the model's only copy is still being transferred to another node.
     pub(super) fn let_go(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
-        let staying = self.staying_for_team(model, policy);
+        // An owner's copy replaces a counted replica only if no other is on its way.
+        let mut staying = self.counted(model, policy);
+        if staying.is_empty() || policy.replicas == Replicas::Everywhere {
+            staying = self.staying_for_team(model, policy).map(|site| site.id).collect();
+        }
         let answering = self.answering(&staying, model);
         let is_replaced = match policy.replicas {
             Replicas::Count(0) => true,
@@ -160,19 +165,22 @@ impl<'a> Planning<'a> {
         Some(Rejected::OtherPool(site.record.role).to_string())
     }
 
-    /// Removes replicas beyond the policy's count, the lowest score first, while enough others are loaded.
+    /// Removes replicas beyond the policy's count, the least fit and the lowest score first, while enough others are loaded.
     pub(super) fn remove_surplus(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let Replicas::Count(count) = policy.replicas else {
             return;
         };
 
         let count = (count as usize).max(policy.pins.len());
-        let mut staying = self.staying_for_team(model, policy);
+        let mut staying = self.counted(model, policy);
         while staying.len() > count {
             let removable =
                 staying.iter().filter(|id| !policy.pins.contains(id)).filter_map(|id| self.sites.get(id));
-            let worst =
-                removable.min_by_key(|site| (self.score(site, model, policy).points, Reverse(site.id)));
+            let worst = removable.max_by_key(|site| {
+                let drawbacks = [Effect::Last, Effect::LastOfKind]
+                    .map(|effect| site.against_replica(&model.name, effect));
+                (drawbacks, Reverse(self.score(site, model, policy).points), site.id)
+            });
             let Some(id) = worst.map(|site| site.id) else {
                 return;
             };
@@ -194,8 +202,14 @@ impl<'a> Planning<'a> {
         self.holders(&model.name).filter(|site| may_stay(site, model, policy))
     }
 
-    fn staying_for_team(&self, model: &ModelRecord, policy: &ModelPolicy) -> Vec<NodeId> {
-        self.staying(model, policy).filter(|site| site.node.audience.is_team()).map(|site| site.id).collect()
+    fn staying_for_team(&self, model: &ModelRecord, policy: &ModelPolicy) -> impl Iterator<Item = &Site<'a>> {
+        self.staying(model, policy).filter(|site| site.node.audience.is_team())
+    }
+
+    /// The replicas that count towards the policy's number.
+    fn counted(&self, model: &ModelRecord, policy: &ModelPolicy) -> Vec<NodeId> {
+        let counted = self.staying_for_team(model, policy).filter(|site| !site.is_owners_copy(model, policy));
+        counted.map(|site| site.id).collect()
     }
 
     /// Number of these nodes that have the model's current version loaded.

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use pomona_common::model_versions::TestLoad;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId};
-use pomona_routing::{Drawbacks, Purpose};
+use pomona_routing::{Drawbacks, Effect, Purpose};
 
 use crate::copy_sources::CopyWait;
 use crate::planner::inventory::NodeInventory;
@@ -18,7 +18,7 @@ use crate::planner::offers::{Offers, offers};
 use crate::planner::rejection::Rejected;
 use crate::planner::unpublished::is_unnamed_rented;
 use crate::records::lease::Phase;
-use crate::records::placement::{Availability, ModelPolicy};
+use crate::records::placement::{Availability, ModelPolicy, Replicas};
 use crate::state::{ClusterState, NodeRecord};
 pub(crate) use admission::RESERVE_DISK_BYTES;
 
@@ -130,6 +130,19 @@ impl<'a> Site<'a> {
 
     pub(crate) fn drawbacks(&self, model: &ModelName) -> Drawbacks {
         self.state.drawbacks(self.id, self.node.vitals(model), model, self.now_s)
+    }
+
+    /// The drawbacks that have this effect on a new replica here.
+    pub(crate) fn against_replica(&self, model: &ModelName, effect: Effect) -> Drawbacks {
+        self.drawbacks(model).with_effect(effect, Purpose::NewReplica)
+    }
+
+    /// Whether a replica here would be a laptop's stored copy, which a number of replicas neither counts nor removes.
+    pub(crate) fn is_owners_copy(&self, model: &ModelRecord, policy: &ModelPolicy) -> bool {
+        self.record.role == MachineRole::Laptop
+            && self.stored(model).is_some()
+            && policy.replicas != Replicas::Count(0)
+            && !policy.pins.contains(&self.id)
     }
 
     /// Whether this node's replica makes another one unnecessary.

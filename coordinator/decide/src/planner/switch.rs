@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use pomona_common::{Class, ModelName, NodeId, Request};
+use pomona_routing::{Drawback, Effect};
 
 use crate::fallback::RequestScope;
 use crate::planner::Planning;
@@ -148,9 +149,12 @@ impl<'a> Planning<'a> {
         let choose = |planning: &Self| {
             planning.choose(want, |site| {
                 let is_near = takes_any_laptop || !planning.is_personal(site, want);
-                let must_wait =
-                    || planning.room(site, want).is_ok_and(|victims| site.awaits_answers(&victims));
-                is_near && can_answer_from_store(site, want) && !(needs_idle && must_wait())
+                // An unwell node is idle because requests avoid it.
+                let is_no_better = || {
+                    !site.against_replica(&want.model.name, Effect::Last).is_empty()
+                        || planning.room(site, want).is_ok_and(|victims| site.awaits_answers(&victims))
+                };
+                is_near && can_answer_from_store(site, want) && !(needs_idle && is_no_better())
             })
         };
 
@@ -187,8 +191,11 @@ impl<'a> Planning<'a> {
     /// Whether the model's policy allows one more replica than the plan has. Disconnected nodes count, because the
     /// leader may still reach them, and would remove the surplus at once.
     fn may_add(&self, want: &Want<'a>) -> bool {
-        let targets = self.state.plan.nodes.values();
-        let planned = targets.filter(|target| target.models.contains_key(&want.model.name)).count();
+        let counts = |site: &Site<'a>| {
+            site.stands_in(&want.model.name) && !site.is_owners_copy(want.model, &want.policy)
+        };
+        let targets = self.state.plan.nodes.iter().filter(|(id, _)| self.sites.get(id).is_none_or(counts));
+        let planned = targets.filter(|(_, target)| target.models.contains_key(&want.model.name)).count();
         !matches!(want.policy.replicas, Replicas::Count(count) if planned >= count as usize)
     }
 
@@ -209,9 +216,14 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// The nodes on which a request's model is placed, and that may serve the request.
+    /// The nodes on which a request's model is placed, and that may serve the request. Those that keep failing count
+    /// only once two do.
     fn places(&self, want: &Want<'a>) -> impl Iterator<Item = &Site<'a>> {
-        self.holders(&want.model.name).filter(|site| site.is_place_of(want.model) && may_answer(site, want))
+        let (model, fails_anywhere) = (want.model, self.loads_nowhere(want.model));
+        self.holders(&model.name).filter(move |site| {
+            let is_failing = site.drawbacks(&model.name).contains(Drawback::Failing);
+            site.is_place_of(model) && may_answer(site, want) && (fails_anywhere || !is_failing)
+        })
     }
 }
 

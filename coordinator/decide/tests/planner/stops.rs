@@ -86,7 +86,9 @@ fn stopped_replica_is_replaced_on_another_node() {
     let replicas = Replicas::Count(1);
     world.policy(0, ModelPolicy { replicas, ..ModelPolicy::default() });
     world.settle();
-    assert_eq!(world.holders(0), [1]);
+    world.add(2, MachineRole::Rack, 32, [0]);
+    world.settle();
+    assert_eq!(world.holders(0), [0, 1]);
     world.stop(Some(node(1)));
-    assert_eq!(world.holders(0), [0]);
+    assert_eq!(world.holders(0), [0, 2]);
 }

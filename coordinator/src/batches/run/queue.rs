@@ -85,16 +85,24 @@ impl Queue {
     }
 
     pub(super) fn peek(&self, now: Duration) -> Option<Line> {
-        match self.interrupted.front() {
-            Some(&(due, line)) if due <= now && !self.is_retry_running => Some(line),
-            _ => self.models.front().map(|lines| lines[0]),
-        }
+        let retry = self.next_retry(now).map(|position| self.interrupted[position].1);
+        retry.or_else(|| self.models.front().map(|lines| lines[0]))
+    }
+
+    /// Last attempts come after all other lines. So no further bad line spoils one, and Macs that crash for a while fail
+    /// no line.
+    fn next_retry(&self, now: Duration) -> Option<usize> {
+        let mut lines = self.interrupted.iter().map(|(_, line)| line);
+        let early = lines.position(|line| line.interruptions + 1 < limits::JOB_LINE_ATTEMPTS);
+        let position = early.or(self.models.is_empty().then_some(0))?;
+        let (due, _) = self.interrupted.get(position)?;
+        (*due <= now && !self.is_retry_running).then_some(position)
     }
 
     pub(super) fn pop(&mut self, now: Duration) -> Option<Line> {
         let line = self.peek(now)?;
-        if line.interruptions > 0 {
-            self.interrupted.pop_front();
+        if let Some(position) = self.next_retry(now) {
+            self.interrupted.remove(position);
             self.is_retry_running = true;
         } else if let Some(lines) = self.models.front_mut().filter(|lines| lines.len() > 1) {
             lines.pop_front();
@@ -204,7 +212,6 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -296,6 +303,20 @@ mod tests {
     }
 
     #[test]
+    fn no_line_has_its_last_attempt_while_another_has_more_left() {
+        let (mut queue, mut now) = (Queue::new((0..10).map(|index| (index, 0))), START);
+        let mut crashes = 0;
+        // One line at a time, as beside Macs that all keep failing. Each retry is due at once.
+        while let Some(line) = queue.pop(now)
+            && queue.on_interrupted(line, now)
+        {
+            crashes += 1;
+            now += INTERRUPTED_DELAY;
+        }
+        assert_eq!(crashes, 10 * (limits::JOB_LINE_ATTEMPTS - 1));
+    }
+
+    #[test]
     fn a_line_whose_model_is_unloaded_again_and_again_runs_out_of_attempts() {
         let mut queue = Queue::new([(0, 0)].into_iter());
         let mut attempts = 0;
@@ -311,7 +332,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
         #[test]
         fn every_line_ends_exactly_once(events in prop::collection::vec((0..6u8, 0..6usize), 0..200)) {

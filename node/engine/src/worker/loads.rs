@@ -29,7 +29,7 @@ use crate::runtime::backend::Backend;
 use crate::vision::TowerSource;
 use crate::worker::budget::Room;
 use crate::worker::failure::DAMAGED_FILES;
-use crate::worker::models::LoadedModel;
+use crate::worker::models::{LoadedModel, Models};
 use crate::worker::mtp;
 
 /// Pending loads; the first may have begun. The node asks for each model of its target once, which bounds it.
@@ -41,6 +41,8 @@ pub(crate) struct Loads {
     options: BTreeMap<ModelName, ModelOptions>,
     /// Bytes that the load which has begun is expected to take.
     reserved_bytes: u64,
+    /// Bytes that are kept for the next load of each dormant model.
+    dormant: BTreeMap<ModelName, u64>,
     /// Models that were unloaded for wrong numbers, and have not been loaded since.
     rejected: BTreeSet<ModelName>,
     pub(crate) wrong_blocks: WrongBlocks,
@@ -139,6 +141,7 @@ impl Loads {
             queue: VecDeque::new(),
             options: BTreeMap::new(),
             reserved_bytes: 0,
+            dormant: BTreeMap::new(),
             rejected: BTreeSet::new(),
             wrong_blocks: WrongBlocks::default(),
         }
@@ -167,6 +170,25 @@ impl Loads {
 
     pub(crate) fn reserve(&mut self, bytes: u64) {
         self.reserved_bytes = bytes;
+    }
+
+    pub(crate) fn set_dormant(&mut self, model: ModelName, bytes: u64) {
+        if bytes == 0 {
+            self.dormant.remove(&model);
+        } else {
+            self.dormant.insert(model, bytes);
+        }
+    }
+
+    /// Ends a model's dormancy, and returns the bytes that were kept for it.
+    pub(crate) fn wake(&mut self, model: &ModelName) -> u64 {
+        self.dormant.remove(model).unwrap_or(0)
+    }
+
+    /// The node reserves a model's memory just before the unload, so a loaded one does not count.
+    pub(crate) fn dormant_bytes(&self, models: &Models) -> u64 {
+        let is_loaded = |model| models.weights().any(|(loaded, _)| loaded == model);
+        self.dormant.iter().filter(|(model, _)| !is_loaded(*model)).map(|(_, bytes)| bytes).sum()
     }
 
     /// Queues a load, unless the model has one.

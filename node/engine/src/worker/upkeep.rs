@@ -72,9 +72,10 @@ impl Worker {
     fn advance_load(&mut self, load: &mut Load) -> anyhow::Result<Option<LoadedModel>> {
         match load.advance()? {
             LoadProgress::NotBegun => {
-                let room = self.budget.room(self.models.bytes());
+                let kept = self.loads.wake(load.model());
+                let room = self.budget.room(self.models.bytes() + self.loads.dormant_bytes(&self.models));
                 let plan = self.loads.plan(load, room, self.scheduler.speculates())?;
-                self.reserve_weights(plan.bytes);
+                self.reserve_weights(plan.bytes.max(kept));
                 load.begin(plan)?;
             }
             LoadProgress::Partial { bytes, done, total } => {
@@ -173,7 +174,12 @@ impl Worker {
     }
 
     fn memory_budget(&self) -> MemoryBudget {
-        self.budget.beside(self.weight_bytes())
+        self.budget.beside(self.planned_bytes())
+    }
+
+    /// The bytes that the budget and the contexts leave to weights. Those of dormant models are not allocated or wired.
+    fn planned_bytes(&self) -> u64 {
+        self.weight_bytes() + self.loads.dormant_bytes(&self.models)
     }
 
     /// Bytes of the models that are loaded or being loaded, and of the KV that unloaded ones still save.
@@ -182,7 +188,7 @@ impl Worker {
     }
 
     pub(super) fn send_capacity(&self) -> Result<(), Disconnected> {
-        let weights = self.weight_bytes();
+        let weights = self.planned_bytes();
         if let Some(contexts) = self.budget.limited_contexts(weights, &self.models, &self.scheduler) {
             self.events.send(EngineEvent::LimitedContexts(contexts))?;
         }

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+pub(crate) use pomona_common::request::common_prefix;
 use pomona_common::{CacheScope, Class, ModelName, RequestId};
 
 use super::{MAX_SHARED_CAPACITY, RowSize};
@@ -175,9 +176,4 @@ impl Row {
 
 pub(crate) fn serves(checkpoint: u32, position: u32) -> bool {
     (checkpoint..=checkpoint + MIN_CHECKPOINT_DISTANCE).contains(&position)
-}
-
-/// Length of the common prefix of two token lists.
-pub(crate) fn common_prefix(a: &[u32], b: &[u32]) -> u32 {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count() as u32
 }

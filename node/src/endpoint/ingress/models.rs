@@ -1,8 +1,11 @@
 //! Which models, and which of their versions, the node's endpoint offers.
 
+use std::sync::Arc;
+
 use pomona_common::model_versions::TestLoad;
 use pomona_common::protocol::join::duplicate_message;
 use pomona_common::{Failure, MachineRole, ModelName, ModelRecord, Request};
+use pomona_node_decide::LocalModel;
 
 use super::{Ingress, not_loaded};
 
@@ -63,10 +66,27 @@ impl Ingress {
         self.keys.role() == Some(MachineRole::Rented) && self.coordinators.any() && self.stays_local(model)
     }
 
-    /// An outdated chat model answers until the new version is here. Vectors of two versions must not mix.
+    /// An outdated chat model answers the requests that stay, until the new version is here. Vectors of two versions must not mix.
     fn prefers_own(&self, own: &ModelRecord, listed: &ModelRecord) -> bool {
         let is_loaded = || self.supervisor.view().borrow().has_loaded(&own.name, &own.digests);
         own.digests == listed.digests || (own.task().is_chat() && listed.task().is_chat() && is_loaded())
+    }
+
+    /// The catalogue's version of a model whose own one is outdated. Other machines may have only that.
+    pub(crate) fn newer_version(&self, own: &ModelRecord) -> Option<ModelRecord> {
+        let catalogue = self.coordinators.catalogue();
+        let listed =
+            catalogue.iter().find(|listed| listed.name == own.name && listed.digests != own.digests)?;
+        self.coordinators.any().then(|| listed.clone())
+    }
+
+    /// An editor that starts here must not wait for a second tokenizer.
+    pub(crate) fn may_leave(&self, request: &Request) -> bool {
+        !request.is_editors() || self.here(request) != LocalModel::Loaded
+    }
+
+    pub(crate) fn with_newer(&self, newer: Request) -> Self {
+        Self { newer: Some(Arc::new(newer)), ..self.clone() }
     }
 
     /// The cluster's last known models that are not in this store, while no coordinator offers them.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pomona_common::{Failure, NodeId, Request, Seek};
-use pomona_dispatch::{GrantedStream, fails_everywhere};
+use pomona_dispatch::{GrantedStream, Targets, fails_everywhere};
 use pomona_link::Session;
 use pomona_node_decide::offload::Location;
 use pomona_node_decide::{Attempt, IngressTarget, LocalModel};
@@ -118,7 +118,7 @@ impl Selection<'_> {
             self.was_tried_here |= target == IngressTarget::Here;
             match answer {
                 Some(Ok(stream)) => {
-                    let is_accepted = self.accept(stream.node, seek);
+                    let is_accepted = self.accept(target, stream.node, seek);
                     if is_accepted {
                         return Ok(Some((target, stream)));
                     }
@@ -133,7 +133,7 @@ impl Selection<'_> {
     }
 
     /// Decides whether a node's grant is used, and records the request's new place.
-    fn accept(&mut self, node: NodeId, seek: Seek) -> bool {
+    fn accept(&mut self, target: IngressTarget, node: NodeId, seek: Seek) -> bool {
         let is_here = node == self.ingress.id;
         // No node is better than this one, which generates it or will.
         if seek.is_optional() && is_here {
@@ -142,10 +142,16 @@ impl Selection<'_> {
         }
         // During a warm-up the answer stays where it is.
         if !self.request.task.is_warm_up() {
-            self.ingress.kv_sources.note(self.request, node);
+            self.ingress.kv_sources.note(&self.request_for(target), node);
             self.entry.locate(if is_here { Location::Local } else { Location::Remote(node) });
         }
         true
+    }
+
+    /// An answer that has a target keeps its version of the model.
+    fn request_for(&self, target: IngressTarget) -> Request {
+        let is_new = self.request.seek == Seek::Any && self.avoid.is_empty();
+        if is_new { self.ingress.as_sent_to(target, self.request) } else { self.request.clone() }
     }
 
     /// Sends the request to one target; `None` if its session has ended.
@@ -157,7 +163,7 @@ impl Selection<'_> {
     ) -> Option<Result<GrantedStream, Failure>> {
         let is_here = target == IngressTarget::Here;
         self.entry.locate(if is_here { Location::Local } else { Location::Pending });
-        let mut request = Request { seek, ..self.request.clone() };
+        let mut request = Request { seek, ..self.request_for(target) };
         request.hints.can_go_elsewhere = is_here && !self.avoid.contains(&target);
         request.hints.was_tried_at_ingress = self.was_tried_here && !is_here;
         if seek == Seek::Better {

@@ -182,6 +182,7 @@ impl Adapter {
             | EngineCommand::ReportSpeeds
             | EngineCommand::AgentPace(_)
             | EngineCommand::MemoryShare(_)
+            | EngineCommand::Reserve { .. }
             | EngineCommand::FetchStages { .. }
             | EngineCommand::ModelOptions { .. } => Ok(()),
             EngineCommand::Slos(slos) => {

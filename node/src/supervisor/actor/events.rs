@@ -249,6 +249,7 @@ impl Actor {
             event = GenerationEvent::Failed(failure);
         }
         self.sequences.deliver(sequence, event, engine);
+        self.sequences.resume_held_back(&mut self.models, engine);
     }
 
     /// The failure that replaces an event in which the engine takes a smaller budget for the model's context.

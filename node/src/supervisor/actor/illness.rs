@@ -59,7 +59,7 @@ impl Actor {
                 let task = self.sequences.request(sequence).map(|request| &request.task);
                 let has_computed = accounting.completion_tokens > 0 || *reason != FinishReason::Cancelled;
                 if has_computed && !matches!(task, Some(Task::Copy { .. })) {
-                    self.engine.failures.on_answer();
+                    self.engine.on_answer();
                     self.diagnosis.on_answer();
                 }
             }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pomona_common::machine::report::LoadedModel;
 use pomona_common::machine::speed::ModelSpeed;
+use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::{ModelName, ModelRecord};
 use pomona_node_decide::dormancy::ModelClocks;
 
@@ -19,6 +20,8 @@ use crate::supervisor::view::EngineView;
 pub(in crate::supervisor) struct DormantModels {
     clocks: ModelClocks,
     models: BTreeMap<ModelName, Dormant>,
+    /// The models whose memory the present engine was told to reserve, with their names there.
+    reserved: BTreeMap<ModelName, ModelName>,
 }
 
 /// A model as the engine reported it last.
@@ -79,11 +82,37 @@ impl DormantModels {
             return;
         };
 
-        if loads.unload_for_reload(model, engine) {
+        // First, or the other models' contexts would grow for a moment.
+        if self.reserve(model, reported.weight_bytes, loads, engine) && loads.unload_for_reload(model, engine)
+        {
             tracing::info!(%model, "freeing the memory of an unused model; its next request loads it");
             let (context, speed) = (status.capacity().context(model), status.speed(model));
             self.models.insert(model.clone(), Dormant { record, reported, context, speed, is_waking: false });
         }
+    }
+
+    /// Makes the engine's reserves those of the dormant models, so that no other model is promised their memory.
+    pub(super) fn send_reserves(&mut self, loads: &Loads, engine: &EngineProcess) {
+        let release =
+            |model: &ModelName| engine.send(EngineCommand::Reserve { model: model.clone(), bytes: 0 });
+        self.reserved.retain(|model, in_engine| self.models.contains_key(model) || !release(in_engine));
+
+        let missing = self
+            .models
+            .iter()
+            .filter(|(model, dormant)| !dormant.is_waking && !self.reserved.contains_key(*model));
+        let missing: Vec<_> =
+            missing.map(|(model, dormant)| (model.clone(), dormant.reported.weight_bytes)).collect();
+        for (model, bytes) in missing {
+            self.reserve(&model, bytes, loads, engine);
+        }
+    }
+
+    fn reserve(&mut self, model: &ModelName, bytes: u64, loads: &Loads, engine: &EngineProcess) -> bool {
+        let in_engine = loads.name_in_engine(model);
+        let is_sent = engine.send(EngineCommand::Reserve { model: in_engine.clone(), bytes });
+        self.reserved.extend(is_sent.then(|| (model.clone(), in_engine)));
+        is_sent
     }
 
     /// Forgets the models that have left the target or the store, or whose load has failed.
@@ -102,6 +131,7 @@ impl DormantModels {
     /// A load that may have ended the engine must not pass for a loaded model.
     pub(super) fn on_engine_exit(&mut self) {
         self.models.retain(|_, dormant| !dormant.is_waking);
+        self.reserved.clear();
     }
 
     /// Adds the models to what the engine has reported.

@@ -40,6 +40,8 @@ pub(super) struct Active {
     /// Only the last event is still needed.
     is_stopped: bool,
     restarts: u32,
+    /// The crashes of engines that had it, and that it may have caused.
+    crashes: u32,
     /// When it was parked, while it is.
     parked: Option<Instant>,
     /// Whether it waits behind another model, as its client was last told while it is parked.
@@ -80,6 +82,7 @@ impl Active {
             is_granted: false,
             is_stopped: false,
             restarts: 0,
+            crashes: 0,
             parked: Some(Instant::now()),
             told_behind: None,
             submitted: None,
@@ -226,6 +229,22 @@ impl Active {
         }
         self.grant();
         true
+    }
+
+    pub(super) fn note_crash(&mut self) {
+        self.crashes += 1;
+    }
+
+    /// Whether the request awaits its first token, and the next crash would be its last.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.crashes >= limits::RETRIES && !self.has_answered
+    }
+
+    /// The failure after its last engine has ended for an unknown reason.
+    pub(super) fn loss(&self) -> Failure {
+        let is_only_suspect =
+            self.crashes > limits::RETRIES && !self.has_answered && !self.has_met_unwell_engine;
+        if is_only_suspect { Failure::suspected_prompt() } else { Failure::EngineLost }
     }
 
     /// The failure that sends it to another node instead of a retry here. If there is none, its router brings it back.

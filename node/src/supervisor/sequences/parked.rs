@@ -38,9 +38,8 @@ impl Sequences {
         models: &mut Models,
         engine: &EngineProcess,
     ) {
-        for sequence in self.parked(|request| request.model == *model) {
-            self.submit(sequence, models, Some(engine));
-        }
+        let parked = self.parked(|request| request.model == *model);
+        self.submit_suspects_first(parked, models, Some(engine));
     }
 
     /// Fails the sequences that wait for a model that could not be loaded: they go elsewhere.

@@ -53,6 +53,7 @@ impl View<'_> {
                 report: connected.report.as_ref().map(|(_, report)| report.clone()),
                 report_age: connected.report_age(awake),
                 illness: connected.facts.illness,
+                lacks_room_to_wake: connected.facts.without_room_to_wake.contains(&request.model),
                 in_flight: connected.in_flight(*id, &in_flight),
                 just_ended: self.just_ended(*id),
                 // Simulated requests have one answer.

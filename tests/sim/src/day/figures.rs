@@ -136,6 +136,7 @@ pub struct Figures {
     /// Steps of the ladder.
     #[serde(rename = "rungs")]
     pub shed_levels: usize,
+    pub model_loads: usize,
     /// Invariants that were broken.
     pub broken: usize,
     /// The first of them.

@@ -41,7 +41,7 @@ struct Column {
     digits: usize,
 }
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 8] = [
     Column { name: "missed_minutes", title: "missed min", of: |run| run.missed_minutes, digits: 2 },
     Column { name: "ttft_p95_ms", title: "TTFT p95", of: |run| run.ttft_p95, digits: 0 },
     Column { name: "aggregate_tok_s", title: "agg tok/s", of: |run| run.aggregate_tok_s, digits: 1 },
@@ -53,6 +53,7 @@ const COLUMNS: [Column; 7] = [
         of: |run| run.hot_with_aggregate_s,
         digits: 0,
     },
+    Column { name: "model_loads", title: "loads", of: |run| run.model_loads as f64, digits: 1 },
     Column { name: "speed", title: "x real time", of: |run| run.speed, digits: 0 },
 ];
 

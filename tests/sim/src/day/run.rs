@@ -332,6 +332,7 @@ impl Running<'_> {
             machines: machines.collect(),
             turns: agents.map(|(rules, agents)| Turns::of(rules, agents, &self.world)),
             shed_levels: self.world.shed_levels.len(),
+            model_loads: self.world.model_loads,
             broken: self.world.broken.len(),
             first_broken: self.world.broken.first().cloned(),
             speed,

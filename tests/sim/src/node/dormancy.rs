@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use pomona_common::machine::capacity::NodeCapacity;
 use pomona_common::machine::report::EngineReport;
-use pomona_common::{MachineRole, ModelName};
-use pomona_node_decide::dormancy::ModelClocks;
+use pomona_common::{Bytes, MachineRole, ModelName};
+use pomona_node_decide::dormancy::{ModelClocks, has_room_to_wake};
 
 use super::Node;
 
@@ -50,6 +50,15 @@ impl Dormancy {
 impl Node {
     pub fn is_dormant(&self, model: &ModelName) -> bool {
         self.dormancy.asleep.contains(model)
+    }
+
+    pub(super) fn without_room_to_wake(&self) -> BTreeSet<ModelName> {
+        let has_room = |bytes| {
+            let available = self.mac.report().memory_available.value().map(Bytes::get);
+            has_room_to_wake(bytes, available, self.is_short_of_memory())
+        };
+        let dormant = self.stored.iter().filter(|record| self.is_dormant(&record.name));
+        dormant.filter(|record| !has_room(record.weight_bytes)).map(|record| record.name.clone()).collect()
     }
 
     /// Chooses the models that become dormant, which [`Node::follow_target`] then unloads.

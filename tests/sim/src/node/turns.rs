@@ -124,6 +124,7 @@ impl Node {
             uses,
             illness: self.illness(now),
             dormant: self.dormancy.asleep.clone(),
+            without_room_to_wake: self.without_room_to_wake(),
             selftest_problem: self
                 .computes_wrongly
                 .then(|| SelftestProblem { effect: SelftestEffect::BarsAllModels, found: String::new() }),

@@ -138,3 +138,16 @@ fn a_node_passes_a_request_on_only_once_and_not_at_its_last_attempt() {
     ];
     check(Scene::new, |scene| scene.sent().hints.can_go_elsewhere, cases);
 }
+
+#[test]
+fn a_mac_without_room_to_wake_is_asked_last_and_takes_no_running_answer() {
+    let mut scene = Scene::new();
+    scene.nodes.retain(|node| [LAPTOP, RACK].contains(&node.id));
+    scene.fill_slots(RACK);
+    assert_eq!(scene.tries(), [LAPTOP, RACK]);
+
+    scene.node(LAPTOP).lacks_room_to_wake = true;
+    assert_eq!(scene.tries(), [RACK, LAPTOP]);
+    (scene.request.class, scene.request.seek) = (Class::Batch, Seek::Better);
+    assert!(!scene.tries().contains(&LAPTOP));
+}

@@ -8,7 +8,7 @@ use super::Site;
 use crate::copy_sources::CopyWait;
 use crate::planner::order::{Claim, Reason, Want};
 use crate::planner::rejection::Rejected;
-use crate::records::placement::{Availability, ModelPolicy, Replicas};
+use crate::records::placement::Availability;
 
 /// Disk space that always stays free: the system swaps there, and a Mac with a full disk stops working.
 pub(crate) const RESERVE_DISK_BYTES: u64 = 4 * 1024 * 1024 * 1024;
@@ -26,9 +26,9 @@ impl Site<'_> {
         want: &Want<'_>,
         victims: &[&ModelRecord],
     ) -> Result<(), Rejected> {
-        let Want { model, ref policy, .. } = *want;
+        let model = want.model;
         let is_copy = self.needs_automatic_copy(want) || want.reason == Reason::JobShare;
-        self.may_take(model, policy, is_copy)?;
+        self.may_take(want, is_copy)?;
         if is_copy {
             let reserve = model.disk_bytes().saturating_mul(DEMAND_RESERVE_MODELS);
             self.fits_on_disk(model, reserve.min(MAX_DEMAND_RESERVE_BYTES))?;
@@ -41,13 +41,17 @@ impl Site<'_> {
         let may_compress = is_asked_for && self.may_compress() && self.unplaced.contains(&model.name);
         match self.fits(model, victims) {
             Err(Rejected::Pressure(_) | Rejected::NoMemoryNow { .. }) if may_compress => Ok(()),
-            Ok(())
-                if !is_asked_for && !policy.copies_to(self.id) && self.shortens_context(model, victims) =>
-            {
+            Ok(()) if !is_asked_for && !self.is_for_policy(want) && self.shortens_context(model, victims) => {
                 Err(Rejected::ShortensContext)
             }
             fit => fit,
         }
+    }
+
+    /// Whether a pin or a count asks for the replica. An owner's copy loads as without a policy.
+    fn is_for_policy(&self, want: &Want<'_>) -> bool {
+        let is_owners = want.reason == Reason::Stored && self.is_owners_copy(want.model, &want.policy);
+        want.policy.copies_to(self.id) && !is_owners
     }
 
     /// Whether the node would fetch a wanted model's weights although no policy asks for that.
@@ -87,12 +91,13 @@ impl Site<'_> {
     }
 
     /// Checks all conditions for a new replica on this node, except that it fits in memory.
-    fn may_take(&self, model: &ModelRecord, policy: &ModelPolicy, is_copy: bool) -> Result<(), Rejected> {
+    fn may_take(&self, want: &Want<'_>, is_copy: bool) -> Result<(), Rejected> {
+        let Want { model, ref policy, .. } = *want;
         let pinned = policy.pins.contains(&self.id);
         // A laptop answers with its old version while the update waits for mains, but stands for no counted replica.
         let keeps_old_version = self.is_outdated(model)
             && self.node.spares_battery(self.record.role)
-            && (pinned || policy.replicas == Replicas::Everywhere);
+            && (pinned || !self.is_for_policy(want));
         match self.may_hold(model) {
             Err(Rejected::OtherContents) if keeps_old_version => {}
             outcome => outcome?,

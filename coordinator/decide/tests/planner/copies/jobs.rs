@@ -2,7 +2,9 @@
 
 mod claims;
 mod first_replicas;
+mod fitness;
 mod histories;
+mod policies;
 mod sharing;
 
 use std::collections::BTreeMap;

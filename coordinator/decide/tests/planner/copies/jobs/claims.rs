@@ -124,12 +124,10 @@ fn a_second_model_in_demand_takes_two_idle_replicas_but_none_that_people_have_ju
 fn a_replica_that_is_still_loading_makes_no_other_one_spare() {
     let mut world = minis(3);
     world.node(2).loaded.clear();
-    world.policy(OTHER, pinned_to(0));
-    assert!(!world.step());
+    assert!(world.verdict(CHAT, 0).ends_with("claim: needed"));
 
     world.obey();
-    assert!(world.step());
-    assert_eq!(world.holders(OTHER), [0]);
+    assert!(world.verdict(CHAT, 0).ends_with("claim: spare"));
 }
 
 #[test]

@@ -1,13 +1,15 @@
-//! Generated histories of requests, jobs, policies, absences and time. The rules are stated here in the nodes' own
+//! Generated histories of requests, jobs, policies, absences, faults and time. The rules are stated here in the nodes' own
 //! facts, without the planner's claims.
 
-use proptest::test_runner::RngSeed;
+use pomona_common::protocol::illness::Symptom;
 
 use super::*;
 
 const MODELS: usize = 4;
 const MAX_MACS: usize = 5;
 const IN_USE_S: u64 = 120;
+const SYMPTOMS: [Symptom; 3] =
+    [Symptom::Failing, Symptom::Silent { kill_in_s: 30 }, Symptom::Slow { percent: 20 }];
 
 #[derive(Debug, Clone)]
 enum Event {
@@ -18,6 +20,12 @@ enum Event {
     EndJob(usize),
     Policy(usize, ModelPolicy),
     LeaveOrReturn(usize),
+    /// `None` is a recovery.
+    Ail(usize, Option<Symptom>),
+    /// The loads of a model on a Mac begin or cease to fail.
+    FailOrRecover(usize, usize),
+    /// A laptop's models without work become dormant.
+    Doze(usize),
     Wait(u64),
 }
 
@@ -28,6 +36,7 @@ struct Replica {
     request_s: Option<u64>,
     line_s: Option<u64>,
     is_crowded: bool,
+    is_dormant: bool,
 }
 
 struct History {
@@ -35,6 +44,7 @@ struct History {
     load_s: Vec<u64>,
     absent: Inventory,
     replicas: BTreeMap<(usize, usize), Replica>,
+    failing_loads: BTreeSet<(usize, usize)>,
 }
 
 impl History {
@@ -57,6 +67,22 @@ impl History {
                 Some(returned) => drop(self.world.inventory.insert(node(i), returned)),
                 None => self.absent.extend(self.world.inventory.remove_entry(&node(i))),
             },
+            Event::Ail(i, symptom) if self.present().any(|present| present == i) => {
+                self.world.ail(i, symptom)
+            }
+            Event::Ail(..) => {}
+            Event::FailOrRecover(i, model) => {
+                if !self.failing_loads.remove(&(i, model)) {
+                    self.failing_loads.insert((i, model));
+                }
+            }
+            Event::Doze(i) => {
+                let is_laptop =
+                    self.world.state.nodes.get(&node(i)).is_some_and(|record| record.role == Laptop);
+                for (_, replica) in self.replicas.range_mut((i, 0)..(i + 1, 0)) {
+                    replica.is_dormant = is_laptop && !replica.is_crowded;
+                }
+            }
             Event::Wait(seconds) => {
                 self.world.now_s += seconds;
                 self.replicas.values_mut().for_each(|replica| replica.is_crowded = false);
@@ -71,6 +97,7 @@ impl History {
         for i in holders.into_iter().take(if is_crowd { MAX_MACS } else { 1 }) {
             if let Some(replica) = self.replicas.get_mut(&(i, model)) {
                 (replica.request_s, replica.is_crowded) = (Some(self.world.now_s), is_crowd);
+                replica.is_dormant = false;
             }
         }
     }
@@ -95,12 +122,17 @@ impl History {
                     self.replicas.remove(&(i, model));
                     continue;
                 }
+                if self.failing_loads.contains(&(i, model)) {
+                    self.replicas.remove(&(i, model));
+                    self.world.node(i).failed_loads.insert(name(model));
+                    continue;
+                }
 
                 let (ready_s, has_job) = (now_s + self.load_s[i], self.has_job(model));
                 let replica =
                     self.replicas.entry((i, model)).or_insert(Replica { ready_s, ..Replica::default() });
                 if has_job && replica.ready_s <= now_s {
-                    replica.line_s = Some(now_s);
+                    (replica.line_s, replica.is_dormant) = (Some(now_s), false);
                 }
             }
             self.report(i);
@@ -111,6 +143,7 @@ impl History {
         let now_s = self.world.now_s;
         let (mut loaded, mut busy, mut uses, mut bytes) =
             (BTreeSet::new(), BTreeSet::new(), BTreeMap::new(), 0);
+        let mut dormant = BTreeSet::new();
         for model in (0..MODELS).filter(|model| self.is_loaded(i, *model)) {
             let replica = &self.replicas[&(i, model)];
             let is_recent = |at_s: Option<u64>| at_s.is_some_and(|at_s| now_s < at_s + IN_USE_S);
@@ -125,11 +158,17 @@ impl History {
             uses.insert(name(model), used);
             loaded.insert(name(model));
             busy.extend((replica.is_crowded || self.has_job(model)).then(|| name(model)));
-            bytes += self.bytes(model);
+            if replica.is_dormant {
+                dormant.insert(name(model));
+            } else {
+                bytes += self.bytes(model);
+            }
         }
+        let failed = (0..MODELS).filter(|model| self.has_failed(i, *model)).map(name).collect();
 
         let node = self.world.node(i);
         (node.loaded, node.queued, node.busy, node.uses) = (loaded, busy.clone(), busy, uses);
+        (node.dormant, node.failed) = (dormant, failed);
         node.memory_available = node.memory_total.map(|total| total - bytes);
     }
 
@@ -151,9 +190,21 @@ impl History {
         Err(TestCaseError::fail(format!("no rest: {:?}", self.world.state.placement.history.back())))
     }
 
+    /// Dormant models count, so that each can wake.
+    fn check_memory(&self) -> Result<(), TestCaseError> {
+        for i in self.present() {
+            let planned: u64 =
+                (0..MODELS).filter(|model| self.holds(i, *model)).map(|model| self.bytes(model)).sum();
+            prop_assert!(
+                planned + RESERVE_BYTES + GIB <= self.world.inventory[&node(i)].memory_total.unwrap()
+            );
+        }
+        Ok(())
+    }
+
     fn check_claims(&self) -> Result<(), TestCaseError> {
         for (i, model) in self.shared().flat_map(|i| (0..MODELS).map(move |model| (i, model))) {
-            if self.holds(i, model) || !self.stores(i, model) {
+            if self.holds(i, model) || !self.stores(i, model) || self.may_be_broken(model) {
                 continue;
             }
 
@@ -181,13 +232,19 @@ impl History {
 
     fn is_needed(&self, i: usize, model: usize) -> bool {
         let policy = self.world.state.placement.policy(&name(model));
-        let shared: Vec<_> = self.shared().filter(|other| self.holds(*other, model)).collect();
+        let shared: Vec<_> =
+            self.shared().filter(|other| self.holds(*other, model) && !self.is_failing(*other)).collect();
         let is_crowded =
             |other: &usize| self.is_loaded(*other, model) && self.replicas[&(*other, model)].is_crowded;
 
         policy.pins.contains(&node(i))
             || match policy.replicas {
-                Replicas::Count(count) => self.present_holders(model).len() < count as usize,
+                Replicas::Count(count) => {
+                    self.present()
+                        .filter(|i| self.holds(*i, model) && !self.is_owners_copy(*i, model))
+                        .count()
+                        < count as usize
+                }
                 Replicas::Everywhere => {
                     (self.is_in_demand(model) && (shared.len() < 2 || shared.iter().all(is_crowded)))
                         || (self.has_job(model) && shared.is_empty())
@@ -202,8 +259,10 @@ impl History {
         }
 
         let replica = &self.replicas[&(i, model)];
-        let others: Vec<_> =
-            self.shared().filter(|other| *other != i && self.is_loaded(*other, model)).collect();
+        let others: Vec<_> = self
+            .shared()
+            .filter(|other| *other != i && self.is_loaded(*other, model) && !self.is_failing(*other))
+            .collect();
         let is_in_use = replica.request_s.is_some_and(|at_s| self.world.now_s < at_s + IN_USE_S);
         let is_left_by_people = replica.line_s.is_some() || self.idle_s(i, model) >= QUARTER_HOUR_S;
         // A queue beside an idle rented Mac shows that people do not use that Mac.
@@ -216,6 +275,24 @@ impl History {
             && !is_in_use
             && (!self.is_in_demand(model) || (is_left_by_people && others.len() >= 2 && has_free_other))
             && (!self.has_job(model) || !others.is_empty())
+    }
+
+    /// Whether a model has failed to load, or two of its Macs keep failing. Nothing need be evicted for it then.
+    fn may_be_broken(&self, model: usize) -> bool {
+        self.world.inventory.values().any(|node| node.failed_loads.contains(&name(model)))
+            || self.present_holders(model).into_iter().filter(|i| self.is_failing(*i)).count() >= 2
+    }
+
+    fn is_failing(&self, i: usize) -> bool {
+        self.world.inventory[&node(i)].illness.is_some_and(|illness| illness.symptom == Symptom::Failing)
+    }
+
+    fn has_failed(&self, i: usize, model: usize) -> bool {
+        self.failing_loads.contains(&(i, model)) && self.holds(i, model) && self.stores(i, model)
+    }
+
+    fn is_owners_copy(&self, i: usize, model: usize) -> bool {
+        self.world.state.nodes[&node(i)].role == Laptop && self.stores(i, model)
     }
 
     fn present(&self) -> impl Iterator<Item = usize> {
@@ -281,6 +358,9 @@ fn events() -> impl Strategy<Value = Event> {
         2 => models().prop_map(Event::EndJob),
         2 => (models(), policies).prop_map(|(model, policy)| Event::Policy(model, policy)),
         1 => (0..MAX_MACS).prop_map(Event::LeaveOrReturn),
+        2 => (0..MAX_MACS, prop::option::of(prop::sample::select(SYMPTOMS.to_vec()))).prop_map(|(i, symptom)| Event::Ail(i, symptom)),
+        1 => (0..MAX_MACS, models()).prop_map(|(i, model)| Event::FailOrRecover(i, model)),
+        1 => (0..MAX_MACS).prop_map(Event::Doze),
         6 => prop::sample::select(vec![5, 40, 130, 1000, 4000]).prop_map(Event::Wait),
     ]
 }
@@ -296,7 +376,7 @@ fn macs() -> impl Strategy<Value = (MachineRole, u64, u64, BTreeSet<usize>)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn the_plan_rests_and_no_claim_stays_unmet_beside_a_weaker_one(
@@ -313,12 +393,20 @@ proptest! {
             world.join(i, (*role, *gib, 500, &stored));
         }
         let load_s = macs.iter().map(|(_, _, load_s, _)| *load_s).collect();
-        let mut history = History { world, load_s, absent: Inventory::new(), replicas: BTreeMap::new() };
+        let mut history = History { world, load_s, absent: Inventory::new(), replicas: BTreeMap::new(), failing_loads: BTreeSet::new() };
         history.rest()?;
 
         for event in &events {
+            let is_passing = match *event {
+                Event::Ail(i, symptom) => {
+                    symptom != Some(Symptom::Failing) && history.present().all(|other| other != i || !history.is_failing(i))
+                }
+                _ => false,
+            };
             history.play(event);
+            prop_assert!(!is_passing || history.world.plan().step.is_none(), "a passing state moves a model");
             history.rest()?;
+            history.check_memory()?;
             history.check_claims()?;
         }
 
