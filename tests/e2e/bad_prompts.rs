@@ -58,6 +58,10 @@ fn a_prompt_is_refused_after_two_macs_and_sdks_are_told_not_to_retry() {
         let mut ended = crashes(&minis);
         ended.sort_unstable();
         assert_eq!(ended, [0, 3, 3]);
+
+        // A second bad prompt meets Macs that are failing already.
+        let statuses = [(); 3].map(|()| post_to(port, CHAT, &bad(1)).0);
+        assert_eq!(statuses[2], 422, "{statuses:?}");
         assert_eq!(post_to(port, CHAT, &greedy("Hello", 2)).0, 200);
     }
 }

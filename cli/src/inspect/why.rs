@@ -13,7 +13,7 @@ use anyhow::Context;
 use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
-use pomona_common::{Class, MachineRole, ModelName, NodeId, ShedLevel};
+use pomona_common::{Bytes, Class, MachineRole, ModelName, NodeId, ShedLevel};
 use pomona_decide::planner::Rejected;
 use pomona_node::offload::{OffloadState, UNMARKED_SLOTS};
 use pomona_node::share::ShareState;
@@ -280,12 +280,18 @@ fn rack_advice(status: &Status, node: &NodeStatus) -> String {
     let rack: Vec<&NodeStatus> = status.nodes.iter().filter(is_rack).collect();
     let models = node.engine().into_iter().flat_map(|engine| &engine.models);
     let mut busy = models.filter(|(_, model)| model.running + model.waiting > 0).map(|(name, _)| name);
+    let memory = |other: &NodeStatus| other.report.as_ref()?.machine.memory_total.value().map(Bytes::get);
+    let Some(best) = rack.iter().max_by_key(|other| (other.role == MachineRole::Rack, memory(other))) else {
+        return "no rack or rented machine is connected; add one with `pomona token create --role rack`."
+            .to_owned();
+    };
+
     match busy.find(|model| !rack.iter().any(|other| other.has_loaded(model))) {
-        _ if rack.is_empty() => {
-            "no rack or rented machine is connected; add one with `pomona token create --role rack`."
-                .to_owned()
-        }
-        Some(model) => format!("no rack machine has {model} loaded; run `pomona pull {model} --pool rack`."),
+        // A pin makes room, which a pull does not, and leaves this machine's copy loaded.
+        Some(model) => format!(
+            "no rack machine has {model} loaded; run `pomona model place {model} --pin {}`.",
+            shell_word(&best.name)
+        ),
         None => "the others move once a rack machine has a slot, memory and context for them; \
                  `pomona nodes` shows its load."
             .to_owned(),
@@ -399,7 +405,7 @@ mod tests {
         let rows = [
             (false, 10, Some("coder"), "remove `offload = false`"),
             (true, 10, None, "pomona token create --role rack"),
-            (true, 10, Some("other"), "pomona pull coder --pool rack"),
+            (true, 10, Some("other"), "pomona model place coder --pin mini-7"),
             (true, 10, Some("coder"), "once a rack machine has a slot"),
             (true, 1, Some("coder"), "moves at its next turn"),
         ];

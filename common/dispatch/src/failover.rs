@@ -56,7 +56,7 @@ pub(crate) async fn start<T: Targets>(
     let (stop_handle, stop_signal) = stop_pair();
     let forwarder = Forwarder {
         failover: FailoverStream::new(targets.as_sent_to(target, request), target, node),
-        crashes: crashes.cloned(),
+        crashes: crashes.map(|crashes| (crashes.clone(), request.clone())),
         handover: Handover::default(),
         stream,
         client,
@@ -92,7 +92,8 @@ async fn wait_or_refuse<T: Targets>(
 /// Forwards the events of one answer. Dropping it cancels the answer at its target.
 struct Forwarder<T: Targets> {
     failover: FailoverStream<T::Target>,
-    crashes: Option<Crashes>,
+    /// With the request as it was admitted. A target may have got another version.
+    crashes: Option<(Crashes, Request)>,
     handover: Handover,
     stream: GrantedStream,
     client: mpsc::Sender<GenerationEvent>,
@@ -307,7 +308,7 @@ impl<T: Targets> Forwarder<T> {
     /// Tells the targets and the client that the answer has ended.
     fn finish(mut self, targets: &T, last: GenerationEvent) {
         let last = match &self.crashes {
-            Some(crashes) => crashes.on_end(self.failover.rest(), self.stream.node, last),
+            Some((crashes, request)) => crashes.on_end(request, self.stream.node, last),
             None => last,
         };
         let mut reuse = None;

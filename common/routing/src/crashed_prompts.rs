@@ -18,7 +18,7 @@ pub struct CrashedPrompts(VecDeque<Losses>);
 struct Losses {
     digest: u64,
     nodes: Vec<NodeId>,
-    /// Whether a node has named the prompt as the only suspect. Other losses may be a bystander's.
+    /// Whether the prompt has been the only suspect. Other losses may be a bystander's.
     is_suspected: bool,
     latest: Duration,
 }
@@ -49,9 +49,15 @@ impl CrashedPrompts {
             return failure;
         }
 
-        let known = self.position(request, now).and_then(|index| self.0.remove(index));
+        let position = self.position(request, now);
+        // No node can tell a crash after the first token from a bystander's, nor one of an engine that was failing. But a
+        // bystander's losses have the bad prompt's between them.
+        let is_lone_repeat =
+            position.is_some_and(|index| index + 1 == self.0.len()) && !request.hints.is_job_line;
+        let known = position.and_then(|index| self.0.remove(index));
         let mut losses =
             known.unwrap_or(Losses { digest: digest(request), nodes: Vec::new(), is_suspected, latest: now });
+        losses.is_suspected |= is_lone_repeat;
         // Losses before the suspicion count for nothing: it may have been a bystander then.
         losses.nodes.retain(|other| *other != node && (losses.is_suspected || !is_suspected));
         losses.nodes.push(node);
@@ -106,11 +112,12 @@ mod tests {
         Request { prompt: [token].into(), ..Request::new("m".parse().unwrap()) }
     }
 
-    /// Each loss has its node, and whether that suspects the prompt. Also returns the last failure.
+    /// Each loss has its node, and whether that suspects the prompt. Another prompt is lost with it. Also returns the last failure.
     fn after(losses: &[(u128, bool)]) -> (CrashedPrompts, Failure) {
         let (mut crashed, mut last) = (CrashedPrompts::default(), Failure::NodeLost);
         for (node, is_suspected) in losses {
             let failure = if *is_suspected { Failure::suspected_prompt() } else { Failure::EngineLost };
+            crashed.on_failure(&prompt(9), NodeId::from_bits(*node), Failure::EngineLost, NOW);
             last = crashed.on_failure(&prompt(1), NodeId::from_bits(*node), failure, NOW);
         }
         (crashed, last)
@@ -126,6 +133,20 @@ mod tests {
             assert_eq!(crashed.admit(&prompt(2), NOW), Ok(Vec::new()));
             assert_eq!(crashed.admit(&Request { cache_salt: 7, ..prompt(1) }, NOW), Ok(Vec::new()));
             assert_eq!(crashed.admit(&prompt(1), MEMORY), Ok(Vec::new()));
+        }
+    }
+
+    #[test]
+    fn a_prompt_that_alone_loses_its_engines_on_two_macs_is_refused_unless_its_job_bounds_it() {
+        for (is_job_line, nodes, is_refused) in
+            [(false, [1, 2], true), (false, [1, 1], false), (true, [1, 2], false)]
+        {
+            let (mut crashed, mut request) = (CrashedPrompts::default(), prompt(1));
+            request.hints.is_job_line = is_job_line;
+            for node in nodes {
+                crashed.on_failure(&request, NodeId::from_bits(node), Failure::EngineLost, NOW);
+            }
+            assert_eq!(crashed.admit(&request, NOW).is_err(), is_refused);
         }
     }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::device_failures::DeviceLoss;
 use super::process::{Clearance, EngineProcess, EngineProgram};
+use super::sequences::ExitCause;
 use super::view::EngineView;
 use crate::engines::adopted::GpuLease;
 
@@ -59,6 +60,17 @@ pub(super) struct Exit {
 impl Exit {
     pub(super) fn is_kill(&self) -> bool {
         self.was_wedged || self.signal().is_some()
+    }
+
+    pub(super) fn cause(&self) -> ExitCause {
+        let is_from_outside = |signal| signal == SIGKILL || STOP_SIGNALS.contains(&signal);
+        match self.signal() {
+            _ if self.was_closed => ExitCause::Closed,
+            Some(signal) if is_from_outside(signal) && !self.was_wedged && !self.was_enforced => {
+                ExitCause::Killed
+            }
+            Some(_) | None => ExitCause::Crash,
+        }
     }
 
     /// Whether the engine gave up or crashed by itself, as after a command buffer that macOS has ended.

@@ -29,6 +29,7 @@ use super::view::EngineView;
 use crate::kv::sockets::{KvSockets, PendingServe};
 use active::{Active, Delivery};
 use answer_stats::AnswerStats;
+pub(super) use crashes::ExitCause;
 use crowd::Crowd;
 
 pub(super) struct Sequences {
@@ -176,6 +177,7 @@ impl Sequences {
             active.request.hints.can_go_elsewhere = false;
         }
         active.was_paced = self.agent_pace.is_some() && is_agent(&active.request);
+        active.is_repeat = active.request.hints.lost_on.contains(&self.node);
         self.active.insert(sequence, active);
         sequence
     }
@@ -183,6 +185,8 @@ impl Sequences {
     pub(super) fn pass_on_at_first_failure(&mut self, sequence: u64) {
         if let Some(active) = self.active.get_mut(&sequence) {
             active.has_met_unwell_engine = true;
+            // Passing on would hide this Mac from the endpoint that counts them.
+            active.is_repeat |= !active.request.hints.lost_on.is_empty();
         }
     }
 
@@ -478,7 +482,7 @@ mod tests {
                 sequences.pass_on_at_first_failure(sequence);
             }
 
-            sequences.on_engine_exit(false, None, &GpuLimits::default());
+            sequences.on_engine_exit(ExitCause::Crash, None, &GpuLimits::default());
             let is_retryable =
                 matches!(sent.try_recv(), Ok(GenerationEvent::Failed(Failure::ModelNotLoaded { .. })));
             assert_eq!((is_retryable, sequences.is_empty()), (leaves, leaves));
@@ -502,7 +506,7 @@ mod tests {
                     sequences.active.get_mut(&sequence).unwrap().mark_submitted();
                 }
             }
-            sequences.on_engine_exit(false, None, &limits);
+            sequences.on_engine_exit(ExitCause::Crash, None, &limits);
         }
 
         let last = |sent: &mut mpsc::Receiver<_>| std::iter::from_fn(|| sent.try_recv().ok()).last();
@@ -515,9 +519,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_line_goes_back_to_its_job_only_after_a_crash_of_an_engine_that_had_it() {
-        for (was_submitted, was_closed, stays) in
-            [(true, false, false), (false, false, true), (true, true, true)]
-        {
+        for (was_submitted, cause, stays) in [
+            (true, ExitCause::Crash, false),
+            (false, ExitCause::Crash, true),
+            (true, ExitCause::Killed, true),
+            (true, ExitCause::Closed, true),
+        ] {
             let mut sequences = sequences();
             let line = add(&mut sequences, request());
             line.request.hints.is_job_line = true;
@@ -525,9 +532,25 @@ mod tests {
                 line.mark_submitted();
             }
 
-            sequences.on_engine_exit(was_closed, None, &GpuLimits::default());
+            sequences.on_engine_exit(cause, None, &GpuLimits::default());
             assert_eq!(sequences.len(), usize::from(stays));
         }
+    }
+
+    #[tokio::test]
+    async fn a_repeat_waits_for_other_peoples_first_tokens_and_gets_one_attempt() {
+        let (mut sequences, mut lost_here) = (sequences(), request());
+        lost_here.hints.lost_on = vec![sequences.node];
+        let [repeat, editor] =
+            [lost_here, request()].map(|request| sequences.add(request, mpsc::channel(1).0, stop_pair().1));
+
+        assert!(!sequences.hold_back(repeat));
+        sequences.active.get_mut(&editor).unwrap().mark_submitted();
+        assert!(sequences.hold_back(repeat));
+
+        sequences.active.get_mut(&repeat).unwrap().mark_submitted();
+        sequences.on_engine_exit(ExitCause::Crash, None, &GpuLimits::default());
+        assert_eq!(sequences.active.keys().collect::<Vec<_>>(), [&editor]);
     }
 
     #[tokio::test]
@@ -541,7 +564,7 @@ mod tests {
             assert_eq!(active.request.class, Class::Background);
             assert!(!active.retry());
             assert_eq!(sequences.with_engine().count(), usize::from(is_computed));
-            sequences.on_engine_exit(false, None, &GpuLimits::default());
+            sequences.on_engine_exit(ExitCause::Crash, None, &GpuLimits::default());
             assert!(sequences.is_empty());
         }
     }

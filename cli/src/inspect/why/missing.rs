@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pomona_admin::models::COPIES;
 use pomona_admin::placement::{EXPLAIN, VerdictKind};
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
@@ -9,13 +10,17 @@ use pomona_common::ModelName;
 
 use crate::client::admin;
 
-/// Each costs a call, and a line.
+/// Each costs a call.
+const MAX_ASKED: usize = 16;
+/// Each takes a line.
 const MAX_MODELS: usize = 3;
 
 pub(super) fn reasons(config: &Config, status: &Status, node: &NodeStatus) -> BTreeMap<ModelName, String> {
-    let folder = config.state_folder().models();
-    let is_missing =
-        |model: &&ModelName| !node.has_loaded(model) && pomona_node::store::is_stored(&folder, model);
+    // A look into the models' folder could hang.
+    let is_stored = |model: &&ModelName| {
+        admin::call(config, &COPIES, [*model], &()).is_ok_and(|copies| copies.nodes.contains(&node.name))
+    };
+    let elsewhere = status.loaded.iter().filter(|model| !node.has_loaded(model)).take(MAX_ASKED);
 
     let reason = |model: &ModelName| {
         // The rest of the explanation holds without it.
@@ -30,5 +35,5 @@ pub(super) fn reasons(config: &Config, status: &Status, node: &NodeStatus) -> BT
         };
         Some((model.clone(), why))
     };
-    status.loaded.iter().filter(is_missing).take(MAX_MODELS).filter_map(reason).collect()
+    elsewhere.filter(is_stored).take(MAX_MODELS).filter_map(reason).collect()
 }

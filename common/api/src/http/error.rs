@@ -122,7 +122,9 @@ pub enum RetryCause {
         has_ended_engine: bool,
     },
     NodeLost,
-    /// The engine died, stalled or failed a step, which the request may have caused.
+    /// The engine died, which the request may have caused.
+    EngineLost,
+    /// The engine stalled or failed a step, likewise.
     Interrupted,
 }
 
@@ -142,8 +144,8 @@ impl RetryCause {
                 Some(Self::GpuLimit { tokens, is_first, has_ended_engine })
             }
             Failure::NodeLost | Failure::SlowReader => Some(Self::NodeLost),
-            Failure::EngineLost
-            | Failure::StepFailed { .. }
+            Failure::EngineLost => Some(Self::EngineLost),
+            Failure::StepFailed { .. }
             | Failure::DeviceFailed { .. }
             | Failure::TimedOut { .. }
             | Failure::CloudLost { .. }

@@ -109,7 +109,7 @@ async fn a_failed_attempt_names_its_cause_and_leaves_no_usage() {
     for (script, cause) in [
         (Err(overloaded), Some(RetryCause::Overloaded)),
         (midway(Failure::NodeLost), Some(RetryCause::NodeLost)),
-        (midway(Failure::EngineLost), Some(RetryCause::Interrupted)),
+        (midway(Failure::EngineLost), Some(RetryCause::EngineLost)),
         (midway(Failure::StepFailed { detail: "NaN".into() }), Some(RetryCause::Interrupted)),
         (midway(Failure::spoiled_answer()), Some(RetryCause::Interrupted)),
         (Err(too_long), Some(RetryCause::TooSmall(9))),

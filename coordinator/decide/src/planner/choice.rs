@@ -149,7 +149,14 @@ impl<'a> Planning<'a> {
                 victims = others;
             }
         }
-        Ok(victims)
+
+        // Two replicas might count on the same room.
+        let mut moving =
+            victims.iter().filter(|victim| want.reason == Reason::Pin && self.must_move(site, victim));
+        match moving.nth(1) {
+            Some(second) => Err(Obstacle::ModelStays(&second.name)),
+            None => Ok(victims),
+        }
     }
 
     fn may_evict(&self, site: &Site<'a>, want: &Want<'a>, held: &'a ModelRecord, claim: Claim) -> bool {
@@ -160,8 +167,9 @@ impl<'a> Planning<'a> {
                     || self.other_shared_replicas(site, name).count() < SHARED_REPLICAS
             };
             let is_spared = want.claim == Claim::JobShare && !site.lacks_source(held) && is_within_floor();
-            let yields_to_pin = want.reason == Reason::Pin && claim == Claim::Needed;
-            return (claim < want.claim && !is_spared) || (yields_to_pin && self.can_move(site, held));
+            let yields_to_pin =
+                || claim == Claim::Needed && (!self.must_move(site, held) || self.new_place(held).is_some());
+            return (claim < want.claim && !is_spared) || (want.reason == Reason::Pin && yields_to_pin());
         };
 
         // Requests of one class take turns, which the node times.
@@ -169,21 +177,24 @@ impl<'a> Planning<'a> {
         has_turn && !(is_line && site.awaits_first_line(held))
     }
 
-    /// Whether a rack or rented Mac would take a needed replica's place. Without a count, one that has the model does.
-    fn can_move(&self, site: &Site<'a>, model: &'a ModelRecord) -> bool {
-        let moved = self.want(model, (Reason::People, Claim::Needed));
-        let is_shared = |other: &Site<'a>| {
-            other.record.role != MachineRole::Laptop
-                && other.node.audience.is_team()
-                && other.stands_in(&model.name)
-        };
-        let may_take = |other: &Site<'a>| {
-            is_shared(other) && (other.takes_copies() || !other.needs_automatic_copy(&moved))
-        };
-        let has_other = || self.other_replicas(site, &model.name).any(is_shared);
+    /// Whether a needed replica has to be placed elsewhere if it is evicted. Without a count, another shared one will do.
+    pub(super) fn must_move(&self, site: &Site<'a>, model: &'a ModelRecord) -> bool {
+        let is_counted = self.state.placement.policy(&model.name).replicas != Replicas::Everywhere;
+        self.claim(site, model) == Claim::Needed
+            && (is_counted || !self.other_replicas(site, &model.name).any(Site::is_shared))
+    }
 
-        (moved.policy.replicas == Replicas::Everywhere && has_other())
-            || self.choose(&moved, may_take).is_some()
+    /// The rack or rented Mac that would take over a replica which a pin evicts.
+    pub(super) fn new_place(&self, model: &'a ModelRecord) -> Option<(Want<'a>, Grant<'a>)> {
+        let is_counted = self.state.placement.policy(&model.name).replicas != Replicas::Everywhere;
+        let moved =
+            self.want(model, (if is_counted { Reason::Count } else { Reason::People }, Claim::Needed));
+        let grant = self.choose(&moved, |site| {
+            site.is_shared()
+                && site.stands_in(&model.name)
+                && (site.takes_copies() || !site.needs_automatic_copy(&moved))
+        })?;
+        Some((moved, grant))
     }
 
     /// Whether a node evicts only leftovers for a want, because the want may not be its owner's.

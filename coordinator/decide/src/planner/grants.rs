@@ -39,6 +39,17 @@ impl<'a> Planning<'a> {
         };
 
         let reason = why_comes(site, want, grant);
+        // A pin's victim takes its new place first, or a further pin could get that.
+        let moving =
+            grant.victims.iter().find(|victim| want.reason == Reason::Pin && self.must_move(site, victim));
+        if let Some(victim) = moving {
+            let is_moved =
+                self.new_place(victim).is_some_and(|(moved, place)| self.carry_out(&moved, &place));
+            if !is_moved || self.moves.len() + grant.victims.len() >= MAX_MOVES_PER_PLAN {
+                return false;
+            }
+        }
+
         for victim in &grant.victims {
             self.unload(grant.node, &victim.name, why_victims_go(want));
         }

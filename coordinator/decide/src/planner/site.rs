@@ -200,12 +200,14 @@ impl<'a> Site<'a> {
             && !self.state.placement.availability(self.id).is_draining()
     }
 
+    /// Whether this is a rack or rented machine that serves the team.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.node.audience.is_team() && self.record.role != MachineRole::Laptop
+    }
+
     /// Whether recently requested models are copied to this node automatically.
     pub(crate) fn takes_copies(&self) -> bool {
-        self.node.copy_on_demand
-            && self.node.audience.is_team()
-            && self.record.role != MachineRole::Laptop
-            && !self.availability.is_draining()
+        self.node.copy_on_demand && self.is_shared() && !self.availability.is_draining()
     }
 
     /// Whether a model is assigned to this node, and neither its copy nor its load has failed.

@@ -217,12 +217,16 @@ impl<'a> Planning<'a> {
     }
 
     /// The nodes on which a request's model is placed, and that may serve the request. Those that keep failing count
-    /// only once two do.
+    /// only once two do, or for a request that may be the cause.
     fn places(&self, want: &Want<'a>) -> impl Iterator<Item = &Site<'a>> {
-        let (model, fails_anywhere) = (want.model, self.loads_nowhere(want.model));
+        let has_lost_engine = |waiter: Waiter<'_>| {
+            !waiter.request.hints.lost_on.is_empty() || !waiter.request.resume.is_empty()
+        };
+        let (model, may_be_cause) =
+            (want.model, want.waiter.is_some_and(has_lost_engine) || self.loads_nowhere(want.model));
         self.holders(&model.name).filter(move |site| {
             let is_failing = site.drawbacks(&model.name).contains(Drawback::Failing);
-            site.is_place_of(model) && may_answer(site, want) && (fails_anywhere || !is_failing)
+            site.is_place_of(model) && may_answer(site, want) && (may_be_cause || !is_failing)
         })
     }
 }

@@ -257,6 +257,7 @@ impl Lines {
                     let refusal = LineRefusal { tokens, is_first, has_run, has_ended_engine };
                     (!self.gpu_waits.keep(line, refusal, now)).then_some(result)
                 }
+                RetryCause::EngineLost => (!self.queue.on_engine_lost(line, now)).then_some(result),
                 RetryCause::Interrupted => (!self.queue.on_interrupted(line, now)).then_some(result),
                 RetryCause::ModelNotLoaded if attempt.has_started && !line.on_unloaded() => {
                     self.queue.on_done(line);

@@ -15,6 +15,8 @@ const MAX_PASSED_OVER: usize = 64;
 /// An unload loses a line's prefill. The line starts first in the next pause, so only one that outlasts every pause
 /// comes near this bound.
 const MAX_UNLOADS: u32 = 8;
+/// Further attempts of a line while no other line shows that the engines work. The restarts' back-off spreads them over a minute.
+const MAX_PARDONS: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Line {
@@ -25,6 +27,9 @@ pub(super) struct Line {
     pub(super) min_context: u32,
     interruptions: u32,
     unloads: u32,
+    pardons: u32,
+    /// The job's results when the line first lost its engine.
+    results_at_loss: Option<u64>,
 }
 
 impl Line {
@@ -47,6 +52,7 @@ pub(super) struct Queue {
     set_aside: Vec<Line>,
     /// Lines passed over since the last result.
     passed_over: usize,
+    results: u64,
     backoff: Duration,
     held_until: Duration,
 }
@@ -56,7 +62,15 @@ impl Queue {
     pub(super) fn new(lines: impl Iterator<Item = (u32, usize)>) -> Self {
         let mut queue = Self::default();
         for (index, model) in lines {
-            let line = Line { index, model, min_context: 0, interruptions: 0, unloads: 0 };
+            let line = Line {
+                index,
+                model,
+                min_context: 0,
+                interruptions: 0,
+                unloads: 0,
+                pardons: 0,
+                results_at_loss: None,
+            };
             match queue.models.back_mut() {
                 Some(lines) if lines[0].model == model => lines.push_back(line),
                 _ => queue.models.push_back([line].into()),
@@ -116,6 +130,7 @@ impl Queue {
         self.is_retry_running &= line.interruptions == 0;
         self.backoff = Duration::ZERO;
         self.passed_over = 0;
+        self.results += 1;
     }
 
     /// Returns a line that was refused through no fault of its own, and backs off for at least `after`, within bounds.
@@ -197,7 +212,16 @@ impl Queue {
         }
     }
 
-    /// Returns a line that lost its engine or stalled. `false` if it has had all its attempts.
+    /// As [`Self::on_interrupted`]. If no line has ended since this one's first loss, the Macs may be the cause.
+    pub(super) fn on_engine_lost(&mut self, mut line: Line, now: Duration) -> bool {
+        let is_unproven = *line.results_at_loss.get_or_insert(self.results) == self.results;
+        if is_unproven && line.interruptions + 1 == limits::JOB_LINE_ATTEMPTS && line.pardons < MAX_PARDONS {
+            (line.pardons, line.interruptions) = (line.pardons + 1, line.interruptions - 1);
+        }
+        self.on_interrupted(line, now)
+    }
+
+    /// Returns a line that stalled or failed a step. `false` if it has had all its attempts.
     pub(super) fn on_interrupted(&mut self, mut line: Line, now: Duration) -> bool {
         self.is_retry_running &= line.interruptions == 0;
         line.interruptions += 1;
@@ -314,6 +338,29 @@ mod tests {
             now += INTERRUPTED_DELAY;
         }
         assert_eq!(crashes, 10 * (limits::JOB_LINE_ATTEMPTS - 1));
+    }
+
+    #[test]
+    fn a_line_gets_further_attempts_only_while_no_other_line_ends() {
+        for (has_result, expected) in
+            [(true, limits::JOB_LINE_ATTEMPTS), (false, limits::JOB_LINE_ATTEMPTS + MAX_PARDONS)]
+        {
+            let (mut queue, mut now) = (Queue::new((0..2).map(|index| (index, 0))), START);
+            let [bad, good] = [(); 2].map(|()| queue.pop(now).unwrap());
+            queue.on_engine_lost(bad, now);
+            if has_result {
+                queue.on_done(good);
+            }
+
+            let mut attempts = 1;
+            while !queue.is_empty() && attempts < 100 {
+                now += INTERRUPTED_DELAY;
+                let line = queue.pop(now).unwrap();
+                queue.on_engine_lost(line, now);
+                attempts += 1;
+            }
+            assert_eq!(attempts, expected);
+        }
     }
 
     #[test]

@@ -145,7 +145,7 @@ impl Actor {
         self.models.on_engine_exit();
         self.prewarms.on_engine_exit();
         self.sequences.fail_where(|request| kill_blame.failure_of(request, &limits));
-        self.sequences.on_engine_exit(exit.was_closed, loss.as_ref(), &limits);
+        self.sequences.on_engine_exit(exit.cause(), loss.as_ref(), &limits);
         self.publish();
     }
 

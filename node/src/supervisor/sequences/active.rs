@@ -35,6 +35,8 @@ pub(super) struct Active {
     pub(super) is_latecomer: bool,
     /// Whether the engine was unwell before the request came, so that a failure is not held against the request.
     pub(super) has_met_unwell_engine: bool,
+    /// Whether an earlier request with its prompt has lost its engine here, or anywhere if this one is unwell.
+    pub(super) is_repeat: bool,
     events: mpsc::Sender<GenerationEvent>,
     is_granted: bool,
     /// Only the last event is still needed.
@@ -78,6 +80,7 @@ impl Active {
             was_paced: false,
             is_latecomer: false,
             has_met_unwell_engine: false,
+            is_repeat: false,
             events,
             is_granted: false,
             is_stopped: false,

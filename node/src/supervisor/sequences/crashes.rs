@@ -3,6 +3,8 @@
 //! A person's request that has no token yet goes to the next engine, twice. For its last attempt it is a *suspect*:
 //! the engine gets no other suspect and no job's line until its first token. So a bad prompt does not fail its
 //! bystanders, and a third crash says which prompt it was. A line that the engine had goes back to its job at once.
+//!
+//! A client's retry of a prompt that was lost here is a *repeat*. It gets one attempt, after other people's first tokens.
 
 use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::protocol::generation::GenerationEvent;
@@ -13,19 +15,31 @@ use crate::supervisor::device_failures::{Blame, DeviceLoss};
 use crate::supervisor::models::Models;
 use crate::supervisor::process::EngineProcess;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::supervisor) enum ExitCause {
+    /// This node told the engine to exit.
+    Closed,
+    /// The system or a person ended it.
+    Killed,
+    /// It ended or hung by itself.
+    Crash,
+}
+
 impl Sequences {
     /// Parks sequences for the next engine, and fails those that cannot start again.
     pub(in crate::supervisor) fn on_engine_exit(
         &mut self,
-        was_closed: bool,
+        cause: ExitCause,
         loss: Option<&DeviceLoss>,
         limits: &GpuLimits,
     ) {
+        let was_closed = cause == ExitCause::Closed;
         self.held_back.clear();
         self.active.retain(|sequence, active| {
             let blame = loss.map_or(Blame::Possible, |loss| loss.blame(*sequence));
             let may_be_cause = !was_closed && blame == Blame::Possible && active.is_computed();
-            let is_for_its_job = may_be_cause && active.request.hints.is_job_line;
+            let is_retried_by_sender = active.request.hints.is_job_line || active.is_repeat;
+            let goes_back = may_be_cause && cause == ExitCause::Crash && is_retried_by_sender;
             if may_be_cause {
                 active.note_crash();
             } else if !was_closed && active.is_suspect() {
@@ -34,14 +48,14 @@ impl Sequences {
             }
 
             if let Some(failure) =
-                active.passing_on().filter(|_| !was_closed && blame != Blame::Final && !is_for_its_job)
+                active.passing_on().filter(|_| !was_closed && blame != Blame::Final && !goes_back)
             {
                 active.notify(GenerationEvent::Failed(failure));
                 return false;
             }
 
             let survives = match blame {
-                Blame::Possible => !is_for_its_job && active.await_next_engine(was_closed),
+                Blame::Possible => !goes_back && active.await_next_engine(was_closed),
                 Blame::Cleared => active.await_next_engine(true),
                 Blame::Final => false,
             };
@@ -81,17 +95,22 @@ impl Sequences {
         sequences.retain(|sequence| self.active.get(sequence).is_some_and(Active::is_parked));
         sequences.sort_by_key(|sequence| {
             let active = &self.active[sequence];
-            if active.is_suspect() { active.request.length() } else { u32::MAX }
+            (active.is_repeat, if active.is_suspect() { active.request.length() } else { u32::MAX })
         });
         for sequence in sequences {
             self.submit(sequence, models, engine);
         }
     }
 
-    /// Notes a sequence that has to wait for a suspect, and returns whether it has to.
+    /// Notes a sequence that has to wait for another one's first token, and returns whether it has to.
     pub(super) fn hold_back(&mut self, sequence: u64) -> bool {
-        let may_crash = |active: &Active| active.is_suspect() || active.request.hints.is_job_line;
-        let must_wait = self.active.get(&sequence).is_some_and(may_crash) && self.is_trying_suspect();
+        let awaits_token =
+            |other: &Active| other.is_computed() && !other.has_answered && !other.request.hints.is_job_line;
+        let must_wait = self.active.get(&sequence).is_some_and(|active| {
+            let may_crash = active.is_suspect() || active.request.hints.is_job_line;
+            (may_crash && self.is_trying_suspect())
+                || (active.is_repeat && self.active.values().any(awaits_token))
+        });
         self.held_back.extend(must_wait.then_some(sequence));
         must_wait
     }

@@ -7,7 +7,7 @@ use pomona_common::policy::callers::displaced_entry;
 use pomona_common::{CallerId, Class, EngineKnobs, ModelName, Request, TextRequest};
 use tokio::time::Instant;
 
-use super::room::Room;
+use super::room::{Progress, Room};
 
 /// With fewer slots, keeping one free would cost agents too much of a server.
 const MIN_SLOTS_FOR_EDITOR: u32 = 4;
@@ -41,14 +41,14 @@ pub(super) struct TakenSlot {
     class: Class,
     caller: CallerId,
     room: Room,
-    in_use: Room,
+    progress: Progress,
 }
 
 impl TakenSlot {
     pub(super) fn of(job: &Job) -> Self {
         let (request, room) = (&job.request, job.room.after(job.texts));
-        let in_use = Room::in_use(&job.text, job.texts);
-        Self { model: request.model.clone(), class: request.class, caller: request.caller(), room, in_use }
+        let progress = Progress::of(&job.text, job.texts);
+        Self { model: request.model.clone(), class: request.class, caller: request.caller(), room, progress }
     }
 }
 
@@ -156,8 +156,9 @@ enum Fit {
 fn fit(job: &Job, running: &[TakenSlot], slots: Slots) -> Fit {
     let beside = running.iter().filter(|one| one.model == job.request.model);
     let has_people = slots.others > 0 || beside.clone().any(|one| one.class != Class::Batch);
-    let rooms: Vec<Room> =
-        beside.map(|one| if job.request.is_editors() { one.in_use } else { one.room }).collect();
+    let rooms: Vec<Room> = beside
+        .map(|one| if job.request.is_editors() { Room::beside(job.room, one.progress) } else { one.room })
+        .collect();
 
     let fits = match (job.request.class, slots.shared_context) {
         (Class::Batch, _) if job.room == Room::Alone && has_people => return Fit::StandsAside,
@@ -262,14 +263,15 @@ mod tests {
         };
         let editor = job("a", Class::Interactive).unwrap().request.class_reason;
 
-        for (class, reason, (running, generated), starts) in [
-            (Class::Interactive, editor, ((100, 8000), 200), true),
-            (Class::Interactive, editor, ((5400, 1024), 300), true),
-            (Class::Interactive, editor, ((100, 8000), 7800), false),
-            (Class::Interactive, ClassReason::Default, ((100, 8000), 200), false),
-            (Class::Batch, editor, ((100, 8000), 200), false),
+        for (class, reason, (running, generated), limit, starts) in [
+            (Class::Interactive, editor, ((100, 8000), 200), 64, true),
+            (Class::Interactive, editor, ((5400, 1024), 300), 64, true),
+            (Class::Interactive, editor, ((100, 8000), 7800), 64, false),
+            (Class::Interactive, editor, ((100, 8000), 200), 4000, false),
+            (Class::Interactive, ClassReason::Default, ((100, 8000), 200), 64, false),
+            (Class::Batch, editor, ((100, 8000), 200), 64, false),
         ] {
-            let mut queue = Queue([(0, sized(class, reason, (150, 64), 0))].into());
+            let mut queue = Queue([(0, sized(class, reason, (150, limit), 0))].into());
             let running = [TakenSlot::of(&sized(Class::Batch, editor, running, generated))];
             let slots = |_: &ModelName| Slots { all: 4, others: 0, shared_context: Some(8192) };
             assert_eq!(

@@ -9,8 +9,8 @@ use serde::de::IgnoredAny;
 /// Room for an answer without a stated limit: this many tokens, but at most that part of the context.
 const OPEN_ANSWER_TOKENS: u32 = 512;
 const OPEN_ANSWER_DIVISOR: u32 = 8;
-/// Tokens that another answer gains during an editor's.
-const EDITOR_MARGIN_TOKENS: u32 = 128;
+/// Tokens that another answer gains before an editor's begins.
+const EDITOR_PREFILL_TOKENS: u32 = 64;
 /// More than a server's queue and slots hold.
 const MAX_SUSPECTS: usize = 1024;
 
@@ -24,6 +24,20 @@ pub(super) enum Room {
     Alone,
 }
 
+/// The tokens of a running request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Progress {
+    prompt: u32,
+    generated: u32,
+    max_tokens: u32,
+}
+
+impl Progress {
+    pub(super) fn of(text: &TextRequest, generated: u32) -> Self {
+        Self { prompt: prompt_tokens(text), generated, max_tokens: text.max_tokens }
+    }
+}
+
 impl Room {
     pub(super) fn of(text: &TextRequest, context: u32) -> Self {
         let answer = if states_limit(text, context) {
@@ -34,11 +48,14 @@ impl Room {
         Self::Tokens { prompt: prompt_tokens(text), answer }
     }
 
-    /// The room of a running request until an editor's answer beside it has ended. That is short, so a limit of
-    /// thousands of tokens is far from being reached by then.
-    pub(super) fn in_use(text: &TextRequest, generated: u32) -> Self {
-        let answer = generated.saturating_add(EDITOR_MARGIN_TOKENS).min(text.max_tokens);
-        Self::Tokens { prompt: prompt_tokens(text), answer }
+    /// The room of a running request with so many tokens, until the answer of an `editor` beside it has ended. Both gain
+    /// tokens at the same rate, so a short answer ends long before a limit of thousands is reached.
+    pub(super) fn beside(editor: Self, running: Progress) -> Self {
+        let Self::Tokens { answer: margin, .. } = editor else {
+            return Self::Alone;
+        };
+        let answer = running.generated.saturating_add(margin).saturating_add(EDITOR_PREFILL_TOKENS);
+        Self::Tokens { prompt: running.prompt, answer: answer.min(running.max_tokens) }
     }
 
     /// The room of a running request whose answer has so many tokens by now.

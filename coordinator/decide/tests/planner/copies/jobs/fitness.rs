@@ -106,6 +106,18 @@ fn a_request_leaves_its_failing_replica_but_an_illness_follows_it_to_one_mac_onl
 }
 
 #[test]
+fn a_prompt_that_has_lost_an_engine_gets_no_further_mac() {
+    let mut world = minis(3);
+    let mut request = Request::new(name(CODER));
+    assert!(world.ask(&request));
+    world.obey();
+    world.ail(0, Some(Symptom::Failing));
+
+    request.hints.lost_on = vec![node(0)];
+    assert!(!world.ask(&request));
+}
+
+#[test]
 fn a_job_does_not_claim_a_mac_that_takes_no_lines() {
     check(
         roomy_team,

@@ -99,6 +99,20 @@ fn a_pin_evicts_only_a_replica_that_can_move_and_otherwise_names_it() {
 }
 
 #[test]
+fn two_pins_leave_no_needed_model_without_a_place() {
+    let mut world = cluster(&[18, 18, 18], &[(Rack, 32, 500, &[0, 1, 2][..]); 2]);
+    (1..3).for_each(|model| world.policy(model, counted(0, &[])));
+    world.policy(CHAT, counted(1, &[]));
+    world.settle_with_copies();
+
+    world.policy(1, counted(1, &[0]));
+    world.policy(2, counted(1, &[1]));
+    world.settle_with_copies();
+    assert_eq!([0, 1, 2].map(|model| world.holders(model)), [vec![1], vec![0], vec![]]);
+    assert!(world.verdict(2, 1).contains("`m00` has the memory"), "{}", world.verdict(2, 1));
+}
+
+#[test]
 fn a_pin_on_a_laptop_evicts_nothing_and_names_the_owners_model() {
     let mut world = cluster(&[18, 18], &[(Laptop, 32, 500, &[CHAT]), (Rack, 64, 500, &[CHAT, CODER])]);
     world.settle_with_copies();
