@@ -91,7 +91,7 @@ fn one_mac_refuses_no_prompt_and_its_bystanders_are_answered() {
 
 #[test]
 fn a_bad_row_costs_one_crash_for_each_attempt_and_fails_no_other_row() {
-    let (coordinator, minis) = rack(1);
+    let (coordinator, minis) = rack(2);
     let client = Client { port: coordinator.coordinator, key: &create_key(&coordinator, "night", &[]) };
     client.wait_ready();
 
@@ -99,7 +99,7 @@ fn a_bad_row_costs_one_crash_for_each_attempt_and_fails_no_other_row() {
     let batch = client.wait_for(&client.submit(&input((0..40).map(row))), has_ended);
 
     assert_eq!(batch["request_counts"], json!({ "total": 40, "completed": 38, "failed": 2 }));
-    assert!(crashes(&minis)[0] <= 6, "{:?}", crashes(&minis));
+    assert!(crashes(&minis).iter().sum::<usize>() <= 6, "{:?}", crashes(&minis));
 }
 
 #[test]

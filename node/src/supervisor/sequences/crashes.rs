@@ -40,6 +40,10 @@ impl Sequences {
             let may_be_cause = !was_closed && blame == Blame::Possible && active.is_computed();
             let is_retried_by_sender = active.request.hints.is_job_line || active.is_repeat;
             let goes_back = may_be_cause && cause == ExitCause::Crash && is_retried_by_sender;
+            if goes_back {
+                // A failure before the grant is a refusal, after which the router would try the next Mac.
+                active.grant();
+            }
             if may_be_cause {
                 active.note_crash();
             } else if !was_closed && active.is_suspect() {
