@@ -39,7 +39,9 @@ impl Sequences {
             let blame = loss.map_or(Blame::Possible, |loss| loss.blame(*sequence));
             let may_be_cause = !was_closed && blame == Blame::Possible && active.is_computed();
             let is_retried_by_sender = active.request.hints.is_job_line || active.is_repeat;
-            let goes_back = may_be_cause && cause == ExitCause::Crash && is_retried_by_sender;
+            // After a failure of the GPU, only a retry on this node shows whether the request's length is the cause.
+            let is_unexplained = cause == ExitCause::Crash && loss.is_none();
+            let goes_back = may_be_cause && is_unexplained && is_retried_by_sender;
             if goes_back {
                 // A failure before the grant is a refusal, after which the router would try the next Mac.
                 active.grant();
