@@ -275,7 +275,11 @@ impl Expected {
                 model.status = Status::Unknown;
             }
         }
-        self.keys = backup.keys;
+        let latest = std::mem::replace(&mut self.keys, backup.keys);
+        // Another of the team's machines remembers the revocations, and the leader repeats them.
+        if self.team().len() > 1 {
+            self.keys.retain(|key, _| latest.contains_key(key));
+        }
     }
 }
 
@@ -307,6 +311,20 @@ mod tests {
             assert_eq!(expected.jobs.keys().copied().collect::<Vec<_>>(), jobs);
             assert_eq!(expected.keys[&0].secret, secret);
             assert_eq!(expected.models[0].version, 2);
+        }
+    }
+
+    #[test]
+    fn a_restore_revives_a_revoked_key_only_if_no_machine_of_the_team_remembers() {
+        for (second, keys) in [(Kind::AddRack, 0), (Kind::AddRented, 1)] {
+            let steps = [
+                (second, 1),
+                (Kind::CreateKey, 0),
+                (Kind::Backup, 0),
+                (Kind::RevokeKey, 0),
+                (Kind::Restore, 0),
+            ];
+            assert_eq!(after(&steps).keys.len(), keys);
         }
     }
 
