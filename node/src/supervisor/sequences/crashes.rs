@@ -21,7 +21,7 @@ pub(in crate::supervisor) enum ExitCause {
     Closed,
     /// The system or a person ended it.
     Killed,
-    /// It ended or hung by itself.
+    /// The engine ended or hung by itself.
     Crash,
 }
 
