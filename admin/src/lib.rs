@@ -18,6 +18,7 @@ pub mod invitation;
 pub mod keys;
 pub mod knobs;
 pub mod leases;
+pub mod losses;
 pub mod membership;
 pub mod models;
 pub mod network_check;
@@ -49,7 +50,7 @@ use serde::{Deserialize, Serialize};
 pub use client::{BlockingClient, Client, ClientError, Reply};
 pub use endpoint::{Access, Endpoint, Event, Events, Method, Route};
 pub use error::{AdminError, ErrorCode};
-pub use names::{misspelling_of, nearest, shell_quoted, shell_word, unknown_name};
+pub use names::{misspelling_of, nearest, shell_quoted, shell_word, some_of, unknown_name};
 pub use socket::AdminSocket;
 
 /// Header with the user's name for the audit log. It is not verified.
@@ -78,6 +79,7 @@ pub fn routes() -> impl Iterator<Item = &'static Route> {
         knobs::ROUTES,
         dials::ROUTES,
         leases::ROUTES,
+        losses::ROUTES,
         membership::ROUTES,
         models::ROUTES,
         offload::ROUTES,

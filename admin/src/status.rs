@@ -242,6 +242,8 @@ pub struct ModelStatus {
     pub trained_context: Option<u32>,
     /// Largest usable context on any node that serves the caller; `None` until a node reports one.
     pub usable_context: Option<u32>,
+    /// The `system_fingerprint` of its answers; `None` for an adopted server's model, and until a holder reports it.
+    pub fingerprint: Option<String>,
 }
 
 impl Status {

@@ -65,6 +65,7 @@ fn checks() -> Vec<Check> {
         plain(&crate::keys::ROTATE),
         plain(&crate::knobs::SHOW),
         plain(&crate::knobs::CHANGE),
+        plain(&crate::losses::LIST),
         plain(&crate::leases::SET),
         plain(&crate::leases::REMOVE),
         plain(&crate::leases::EVICT),

@@ -234,8 +234,8 @@ fn dispatch_model(
         ModelCommand::Pull(pull) => store::pull(config, &pull, json, progress),
         ModelCommand::Show { name } => store::show(config, &name, json),
         ModelCommand::List { partial } => store::list(config, partial, json),
-        ModelCommand::Alias { alias, model, remove } => {
-            aliases::run(config, alias.as_deref(), model.as_deref(), remove, json)
+        ModelCommand::Alias { alias, model, remove, yes } => {
+            aliases::run(config, (alias.as_deref(), model.as_deref()), remove, yes, json)
         }
         ModelCommand::Sampling { model, settings, reset } => {
             sampling::run(config, model.as_deref(), &settings, reset, json)

@@ -1,14 +1,13 @@
 //! Commands for models: storing and choosing them, their settings, and their placement on nodes.
 
 pub(crate) mod advice;
-mod affected_jobs;
 pub(crate) mod aliases;
 mod built_in;
-mod client_names;
 pub(crate) mod first_model;
 pub(crate) mod fit;
 pub(crate) mod fleet;
 mod hub_search;
+pub(crate) mod losses;
 pub(crate) mod plan;
 pub(crate) mod sampling;
 pub(crate) mod search;

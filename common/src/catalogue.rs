@@ -22,6 +22,8 @@ pub struct ModelDigests {
 
 /// Prefix of the digests of models on other programs' servers.
 const ADOPTED_PREFIX: &str = "adopted:";
+/// Prefix of the digest of weights that include a LoRA adapter.
+const ADAPTER_PREFIX: &str = "lora:";
 /// End of the digest of a reranker that answers `yes` or `no`.
 const YES_NO_SUFFIX: &str = ":yes-no";
 /// Precedes the mebibytes of a model's n-gram table at the end of its digest.
@@ -56,6 +58,15 @@ impl ModelDigests {
     /// Whether the model is a reranker that answers yes or no.
     pub fn is_yes_no(&self) -> bool {
         self.weights.ends_with(YES_NO_SUFFIX)
+    }
+
+    /// Marks the digest of a fine-tune, so that coordinators keep it from nodes that apply no adapters.
+    pub fn of_weights_with_adapter(digest: &str) -> String {
+        ADAPTER_PREFIX.chars().chain(digest.chars()).take(DIGEST_CHARS).collect()
+    }
+
+    pub fn has_adapter(&self) -> bool {
+        self.weights.starts_with(ADAPTER_PREFIX)
     }
 
     /// Marks the digest of a chat model's weights with the size of its n-gram table, which stays on disk.
@@ -106,6 +117,16 @@ impl ModelRecord {
     /// Whether both have the same name and digests.
     pub fn is_same_version(&self, other: &Self) -> bool {
         self.name == other.name && self.digests == other.digests
+    }
+
+    /// Whether this is another model than `served`, and no new version or fine-tune of it. Trainers save a tokenizer
+    /// with other bytes, so another tokenizer counts only beside another number of weights.
+    pub fn is_unrelated_to(&self, served: &Self) -> bool {
+        let has_adapter = self.digests.has_adapter() || served.digests.has_adapter();
+        let is_other_size = !has_adapter && self.dequantized_bytes != served.dequantized_bytes;
+        self.known_task() != served.known_task()
+            || self.kv_bytes_per_token != served.kv_bytes_per_token
+            || (self.digests.tokenizer != served.digests.tokenizer && is_other_size)
     }
 
     /// The task for listings: `None` for an adopted server's model.

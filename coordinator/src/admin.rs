@@ -19,6 +19,7 @@ mod keys;
 mod knobs;
 mod last_copies;
 mod leases;
+mod losses;
 mod membership;
 mod models;
 mod offload;
@@ -101,6 +102,7 @@ fn routes() -> Routes {
         .merge(last_copies::routes())
         .merge(dials::routes())
         .merge(leases::routes())
+        .merge(losses::routes())
         .merge(membership::routes())
         .merge(models::routes())
         .merge(offload::routes())

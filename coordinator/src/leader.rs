@@ -95,7 +95,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         for record in &connected.snapshot().stored {
             let is_new = !replica.known().catalogue.contains_key(&record.name);
             if is_new && model_updates::taken_name(&replica.known(), *id, record).is_none() {
-                commit(replica, Command::AddModel(record.clone())).await?;
+                commit(replica, model_updates::addition(&replica.known(), *id, record, now_s)).await?;
             }
         }
         let copy_epoch = connected.snapshot().facts.copy_epoch.filter(|_| !replica.known().is_rented(*id));

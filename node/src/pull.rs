@@ -43,6 +43,7 @@ use pomona_store::{
 use pomona_text::{ModelText, TemplateError};
 use tokio_util::sync::CancellationToken;
 
+pub use self::adapter::PulledAdapter;
 pub(crate) use self::download::Opened;
 pub use self::download::RANGE_BYTES;
 use self::download::{Downloads, length};
@@ -129,6 +130,8 @@ pub enum PullError {
          operator to pull it, or keep them under another name with --name"
     )]
     NeedsOperator(ModelName),
+    #[error("{0}")]
+    NotConfirmed(String),
     #[error(transparent)]
     Collision(#[from] NameCollision),
 }
@@ -177,13 +180,20 @@ impl PullError {
 }
 
 /// A place to put models.
+#[derive(Default)]
 pub struct Puller {
     /// Folder of the model store.
     pub models: PathBuf,
     /// The engine's program, which is asked whether it could load a model before that is stored.
     pub engine: Option<PathBuf>,
     pub served: Served,
+    /// Makes the pulled model the base of a fine-tune, which is stored in its place.
+    pub adapter: Option<PulledAdapter>,
+    pub confirm_replacement: Option<ConfirmReplacement>,
 }
+
+/// Decides whether a served model is replaced by an unrelated one. The error is the reason why not.
+pub type ConfirmReplacement = Box<dyn Fn(&ModelName) -> Result<(), String> + Send + Sync>;
 
 /// The models that are in service. Other files under one of their names become its next version, and replace nothing.
 #[derive(Debug, Clone, Default)]
@@ -343,6 +353,10 @@ impl Puller {
     fn check(&self, path: &Path) -> Result<ModelFolder, PullError> {
         tower::remove_if_unusable(path)?;
         pomona_store::normalize(path)?;
+        if let Some(PulledAdapter { adapter, .. }) = &self.adapter {
+            check_disk(path, adapter.bytes())?;
+            adapter.add_to(&ModelFolder::open(path)?)?;
+        }
         let folder = ModelFolder::open(path)?;
         folder.vet()?;
         if folder.encoder.is_none() {
@@ -368,6 +382,12 @@ impl Puller {
         }
     }
 
+    /// Whether the stored model of this name was downloaded from the source's repository.
+    pub fn has_from(&self, source: &HubSource, name: &ModelName) -> bool {
+        let origin = hub_origin::read(&self.models.join(name.as_folder())).unwrap_or_default();
+        origin.commits.first().is_some_and(|commit| commit.repository == source.repository)
+    }
+
     /// Files from a path are not known to be public. A wheel's are, as its package index publishes it.
     fn origin_of(&self, name: &ModelName, path: &Path) -> HubOrigin {
         let is_of_wheel = path.starts_with(unpack_folder(&self.models, name));
@@ -382,7 +402,9 @@ impl Puller {
         cancel: Option<&CancellationToken>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
-        hub_origin::write(&staging.path, origin).map_err(io_error(&staging.path))?;
+        let of_fine_tune = self.adapter.as_ref().map(|adapter| adapter.origin_with(origin));
+        hub_origin::write(&staging.path, of_fine_tune.as_ref().unwrap_or(origin))
+            .map_err(io_error(&staging.path))?;
         let folder = self.check(&staging.path)?;
         let total = folder.disk_bytes();
         let pulled =
@@ -409,6 +431,13 @@ impl Puller {
         template::check_update(&pulled.record, staging, served, &current_folder)?;
 
         let current = record::recorded(&current_folder, name);
+        let replaced = served.or(current.as_ref().map(|current| &current.record));
+        if let Some(confirm) = &self.confirm_replacement
+            && replaced.is_some_and(|replaced| pulled.record.is_unrelated_to(replaced))
+        {
+            confirm(name).map_err(PullError::NotConfirmed)?;
+        }
+
         let (created_s, replaces) = match current {
             Some(current) if !is_update && current.files == pulled.files => {
                 (current.record.created_s, current.replaces)
@@ -523,7 +552,7 @@ mod tests {
     #[test]
     fn pull_cancelled_while_it_is_checked_leaves_nothing() {
         let models = tempfile::tempdir().unwrap();
-        let puller = Puller { models: models.path().to_owned(), engine: None, served: Served::default() };
+        let puller = Puller { models: models.path().to_owned(), ..Puller::default() };
         let (name, cancel) = ("o/m".parse().unwrap(), CancellationToken::new());
         let tiny = Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/tests/tiny/q4");
         let outcome = Staging::run(&puller.models, &name, |staging| {

@@ -349,6 +349,8 @@ impl SessionContext {
         facts.unpublished = self.store.unpublished().own();
         facts.revived_keys = self.keys.revived();
         facts.plain_http_port = self.plain_http_port;
+        facts.applies_adapters = true;
+        facts.fingerprints = self.store.fingerprints();
         facts.has_battery = self.supervisor.battery();
         facts.without_room_to_wake = self.supervisor.without_room_to_wake();
         facts.folder_problem = self.store.folder_problem();

@@ -323,6 +323,7 @@ impl Services {
             models: self.state.models.clone(),
             engine: engine_path(config).filter(|_| config.engine == EngineKind::Mlx),
             served: crate::pull::Served::default(),
+            ..Puller::default()
         };
         let hub = std::env::var("HF_ENDPOINT").ok();
         StoreRequests::new(puller, hub, self.state.vault.clone(), self.stop_writers.clone())

@@ -37,6 +37,7 @@ pub(crate) use self::collision::{exists_as_spelt, opens_other_spelling};
 pub use self::next_version::{is_being_promoted, next_folder};
 pub use self::record::recorded;
 use self::record::{MANIFEST, Records, write_manifest};
+pub use self::settings::fingerprint;
 use self::settings::{SettingsByVersion, VersionSettings};
 use self::space::Space;
 
@@ -327,6 +328,16 @@ impl Store {
     /// The settings of exactly this version; `None` unless the store lists it, or did so lately.
     pub(crate) fn settings(&self, record: &ModelRecord) -> Option<VersionSettings> {
         self.settings.get(record)
+    }
+
+    pub(crate) fn fingerprint(&self, record: &ModelRecord) -> Option<String> {
+        self.settings(record)?.fingerprint
+    }
+
+    /// The fingerprints of the versions that serve.
+    pub(crate) fn fingerprints(&self) -> BTreeMap<ModelName, String> {
+        let stored = self.models().borrow().clone();
+        stored.iter().filter_map(|record| Some((record.name.clone(), self.fingerprint(record)?))).collect()
     }
 
     /// The settings of the version that the store lists under a name.

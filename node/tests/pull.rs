@@ -86,11 +86,7 @@ impl Site {
     }
 
     fn puller(&self) -> Puller {
-        Puller {
-            models: self.models.path().to_owned(),
-            engine: None,
-            served: pomona_node::pull::Served::default(),
-        }
+        Puller { models: self.models.path().to_owned(), ..Puller::default() }
     }
 
     /// Pulls the model's name with a suffix.

@@ -20,7 +20,16 @@ pub(crate) fn machine(name: &str, tiny: &str, device: &str, change: impl FnOnce(
 
 pub(crate) fn pull(machine: &Machine, name: &str, tiny: &str, change: impl FnOnce(&Path)) {
     let folder = tempfile::tempdir().unwrap();
-    let (folder, tiny) = (folder.path(), root().join("node/engine/tests/tiny").join(tiny));
+    write(folder.path(), tiny);
+    change(folder.path());
+    let (is_stored, _, why) =
+        machine.pomona(&["model", "pull", "--name", name, &folder.path().to_string_lossy()]);
+    assert!(is_stored, "{why}");
+}
+
+pub(crate) fn write(folder: &Path, tiny: &str) {
+    let tiny = root().join("node/engine/tests/tiny").join(tiny);
+    fs::create_dir_all(folder).unwrap();
     fs::copy(tiny.join("model.safetensors"), folder.join("model.safetensors")).unwrap();
     let mut config: Value = serde_json::from_slice(&fs::read(tiny.join("config.json")).unwrap()).unwrap();
     config["max_position_embeddings"] = 32_768.into();
@@ -34,9 +43,6 @@ pub(crate) fn pull(machine: &Machine, name: &str, tiny: &str, change: impl FnOnc
     ] {
         fs::write(folder.join(file), content.to_string()).unwrap();
     }
-    change(folder);
-    let (is_stored, _, why) = machine.pomona(&["model", "pull", "--name", name, &folder.to_string_lossy()]);
-    assert!(is_stored, "{why}");
 }
 
 /// A token for each printable character of ASCII; `a` is 64.

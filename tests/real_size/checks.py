@@ -12,6 +12,7 @@ import device_failures
 import drafts
 import loads
 import manual
+import models
 import pipeline
 import qwen4
 import rereads
@@ -128,7 +129,7 @@ class Plan:
             f"modelled prefill at {found.prefill_ratio:.3f} of mlx-lm's, decode at {found.decode_ratio:.3f}; "
             f"a step has {found.ours.step_launches:,.0f} launches against {found.peer.step_launches:,.0f}"
         )
-        if title in RECOMMENDED and mac.startswith(("M4", "M5")):
+        if title.removesuffix(models.WITH_ADAPTER) in RECOMMENDED and mac.startswith(("M4", "M5")):
             assert found.prefill_ratio >= MIN_PREFILL_RATIO and found.decode_ratio > MIN_DECODE_RATIO, figures
         return figures
 

@@ -68,7 +68,7 @@ class Comparison:
         return self.peer.step_s / self.ours.step_s
 
     def counts(self) -> Row:
-        experts = models.SHAPES[self.title].get("num_experts_per_tok")
+        experts = models.named(self.title).config.get("num_experts_per_tok")
         return [
             f"{median_chunk(self.ours.prefill, experts):,}" if experts else "–",
             *(f"{idle_waits(side.prefill):,}" for side in (self.ours, self.peer)),

@@ -11,6 +11,11 @@ from tensors import Tensors
 SHAPES: dict[str, Config] = tomllib.loads(Path(__file__).with_name("shapes.toml").read_text())
 BONSAI = "Bonsai 2 27B, in 2 bits"
 KV_IN_8_BITS = ", KV in 8 bits"
+WITH_ADAPTER = ", with an adapter"
+# The defaults of `mlx_lm.lora`, which adapts every linear layer of the last blocks.
+ADAPTER_RANK, ADAPTED_LAYERS = 8, 16
+# As node/store/src/adapter.rs stores it.
+FINE_TUNE_TYPE = "a fine-tune with an adapter, which needs Pomona 0.11.0"
 HADAMARD_BLOCK = 1024
 # Keys of `shapes.toml` that no config.json has.
 OWN_KEYS = ("billions", "sampling")
@@ -31,13 +36,17 @@ class Model:
     kv_bits: int = 16
     sampling: dict[str, float] = field(default_factory=dict)
     table: Tensors | None = None
+    adapter: Tensors | None = None
 
     def without_head(self) -> "Model":
         return replace(self, head=None)
 
     def write(self, folder: Path) -> None:
         folder.mkdir(parents=True)
-        (folder / "config.json").write_text(json.dumps(self.config))
+        config = {"model_type": FINE_TUNE_TYPE, "base": self.config} if self.adapter else self.config
+        (folder / "config.json").write_text(json.dumps(config))
+        if self.adapter:
+            self.adapter.write_sparse(folder / "model-adapter.safetensors")
         if self.sampling:
             (folder / "generation_config.json").write_text(json.dumps({"do_sample": True} | self.sampling))
         if self.table:
@@ -54,6 +63,8 @@ def named(title: str) -> Model:
     """Returns the model of a row of the manual, with an MTP head if its family has one."""
     if title.endswith(KV_IN_8_BITS):
         return replace(named(title.removesuffix(KV_IN_8_BITS)), kv_bits=8)
+    if title.endswith(WITH_ADAPTER):
+        return with_adapter(named(title.removesuffix(WITH_ADAPTER)))
     if title == BONSAI:
         return bonsai()
     model = of_shape(SHAPES[title])
@@ -77,6 +88,18 @@ def of_shape(shape: Config) -> Model:
         shards = (name.removesuffix(".weight") for name in table.entries if name.endswith(".weight"))
         config["quantization"] |= {shard: {"bits": table.bits, "group_size": table.group_size} for shard in shards}
     return Model(config, tensors, head, sampling=shape.get("sampling", {}), table=table)
+
+
+def with_adapter(base: Model) -> Model:
+    layers = base.config["num_hidden_layers"]
+    adapted = tuple(f"model.layers.{layer}." for layer in range(layers - ADAPTED_LAYERS, layers))
+    adapter = Tensors(float_type="F32")
+    for name, (_, shape) in base.tensors.entries.items():
+        if name.startswith(adapted) and name.endswith(".scales"):
+            path, (outputs, groups) = name.removesuffix(".scales"), shape
+            adapter.plain(f"{path}.lora_a", groups * base.tensors.group_size, ADAPTER_RANK)
+            adapter.plain(f"{path}.lora_b", ADAPTER_RANK, outputs)
+    return replace(base, adapter=adapter)
 
 
 def bonsai() -> Model:

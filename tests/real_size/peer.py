@@ -15,6 +15,7 @@ from mlx import nn
 from mlx_lm.generate import generate_step
 from mlx_lm.models.cache import make_prompt_cache
 from mlx_lm.sample_utils import make_logits_processors, make_sampler
+from mlx_lm.tuner.utils import linear_to_lora_layers
 
 import models
 
@@ -23,11 +24,13 @@ CHUNK_TOKENS = 2048
 MODULES = {"bailing_hybrid": "bailing_moe_v3"}
 
 
-def build(config: models.Config) -> nn.Module:
+def build(config: models.Config, *, has_adapter: bool = False) -> nn.Module:
     family = importlib.import_module(f"mlx_lm.models.{MODULES.get(config['model_type'], config['model_type'])}")
     model = family.Model(family.ModelArgs.from_dict(config))
     model.set_dtype(mx.bfloat16)
     nn.quantize(model, **config["quantization"])
+    if has_adapter:
+        linear_to_lora_layers(model, models.ADAPTED_LAYERS, {"rank": models.ADAPTER_RANK, "scale": 20.0, "dropout": 0.0})
     model.eval()
     mx.eval(model.parameters())
     return model
@@ -53,7 +56,7 @@ def main(title: str, context: int, turn: int, answer: int) -> None:
     # mlx-lm takes its Metal kernels only on a GPU.
     mx.default_device = lambda: mx.gpu
     published = models.named(title)
-    model = build(published.config)
+    model = build(published.config, has_adapter=published.adapter is not None)
 
     cache = make_prompt_cache(model)
     for done in range(0, context, CHUNK_TOKENS):

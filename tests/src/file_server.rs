@@ -133,6 +133,11 @@ impl Hub {
         Self { url: serve(folder.path()), folder }
     }
 
+    /// Publishes one more model, whose folder is moved.
+    pub fn add_folder(&self, name: &str, model: &Path) {
+        publish_folder(self.folder.path(), name, model);
+    }
+
     /// The heads of the requests so far, of a hub [with a commit](Hub::with_commit).
     pub fn requests(&self) -> String {
         fs::read_to_string(self.folder.path().join(REQUESTS)).expect("a log")

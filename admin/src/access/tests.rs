@@ -39,6 +39,7 @@ const READABLE: &[&str] = &[
     "gates",
     "history",
     "knobs",
+    "losses",
     "overview",
     "plan",
     "sampling",

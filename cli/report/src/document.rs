@@ -37,6 +37,8 @@ pub enum Cell {
     Text(String),
     /// Rounded and written once.
     Number(String),
+    /// A number to be copied, such as a seed, so it gets no commas.
+    Exact(String),
 }
 
 /// Horizontal bars, which repeat values of the tables.
@@ -121,7 +123,7 @@ impl Cell {
     pub fn as_str(&self) -> &str {
         match self {
             Cell::Empty => "",
-            Cell::Text(text) | Cell::Number(text) => text,
+            Cell::Text(text) | Cell::Number(text) | Cell::Exact(text) => text,
         }
     }
 
@@ -129,7 +131,7 @@ impl Cell {
     pub fn readable(&self) -> String {
         match self {
             Cell::Number(digits) => grouped(digits),
-            Cell::Empty | Cell::Text(_) => self.as_str().to_owned(),
+            Cell::Empty | Cell::Text(_) | Cell::Exact(_) => self.as_str().to_owned(),
         }
     }
 
@@ -137,7 +139,7 @@ impl Cell {
         match self {
             Cell::Empty => Value::Null,
             Cell::Text(text) => json!(text),
-            Cell::Number(digits) => digits.parse().unwrap_or_default(),
+            Cell::Number(digits) | Cell::Exact(digits) => digits.parse().unwrap_or_default(),
         }
     }
 }

@@ -86,6 +86,12 @@ pub(crate) struct BatchRun {
     /// JSON Schema that every answer follows. Its top-level properties become columns of a CSV file.
     #[arg(long, requires = "prompt", value_name = "FILE")]
     pub(crate) schema: Option<PathBuf>,
+    /// Run only the first N rows, to try a prompt.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
+    pub(crate) limit: Option<u64>,
+    /// The file has an earlier run's answers: run its rows with an error again, and write all rows to a new file.
+    #[arg(long)]
+    pub(crate) failed: bool,
     /// Print the job's id and return; `pomona batch results ID` writes the answers later.
     #[arg(long, conflicts_with_all = ["out", "prices"])]
     pub(crate) detach: bool,

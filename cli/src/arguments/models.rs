@@ -52,6 +52,9 @@ pub(crate) enum ModelCommand {
         /// Remove the alias instead of setting it.
         #[arg(long, requires = "alias", conflicts_with = "model")]
         remove: bool,
+        /// Accept what stays behind with the former model, even its privacy, and do not ask.
+        #[arg(long, requires = "alias")]
+        yes: bool,
     },
     /// Show or override the sampling values and the reasoning effort for requests that omit them.
     ///
@@ -104,13 +107,16 @@ impl fmt::Display for Purpose {
     }
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct PullArguments {
     /// Model of the cluster, hub name or URL, folder, GGUF file, wheel, PACKAGE==VERSION, ollama:NAME or lmstudio:NAME.
     pub(crate) source: String,
     /// Name to serve it under; required for folders, files and wheels.
     #[arg(long)]
     pub(crate) name: Option<String>,
+    /// Store a fine-tune of that model: this LoRA adapter of mlx-lm or PEFT, as a folder, hub name or URL.
+    #[arg(long, requires = "name")]
+    pub(crate) adapter: Option<String>,
     /// Bring it to this node, by name or id, and wait until it answers there. May be repeated.
     ///
     /// The node downloads a model of the hub that the cluster lacks. Otherwise it gets a copy, which a rented
@@ -120,6 +126,9 @@ pub(crate) struct PullArguments {
     /// Bring it to every machine of this kind: one downloads it, and the others copy it. May be repeated.
     #[arg(long = "pool", value_name = "POOL", value_parser = ["laptop", "rack", "rented"])]
     pub(crate) pools: Vec<String>,
+    /// Do not ask before the name of another model or of an alias is taken.
+    #[arg(long)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -135,7 +144,7 @@ pub(crate) struct RemoveArguments {
     /// Delete it from every connected node and from the catalogue.
     #[arg(long, conflicts_with = "nodes")]
     pub(crate) all: bool,
-    /// Do not ask on a terminal before deleting a last copy.
+    /// Accept what is lost with a last copy, and do not ask.
     #[arg(long)]
     pub(crate) yes: bool,
 }
@@ -215,7 +224,7 @@ pub(crate) struct Rm {
     /// Delete them from every connected node and from the catalogue; for operators.
     #[arg(long, conflicts_with = "nodes")]
     pub(crate) all: bool,
-    /// Do not ask on a terminal before deleting a last copy.
+    /// Accept what is lost with a last copy, and do not ask.
     #[arg(long)]
     pub(crate) yes: bool,
 }

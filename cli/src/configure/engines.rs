@@ -140,8 +140,13 @@ fn offer(found: &[Found]) {
     }
     let rows = found.iter().map(|one| {
         let first = one.models.first().map_or("MODEL", String::as_str);
-        let more =
-            if one.models.len() > 1 { format!(" --model {}", shell_quoted(first)) } else { String::new() };
+        let more = if local_address(&one.url).is_ok_and(|address| inspect::has_adapter(address.port)) {
+            " --name NAME".to_owned()
+        } else if one.models.len() > 1 {
+            format!(" --model {}", shell_quoted(first))
+        } else {
+            String::new()
+        };
         vec![
             one.who.to_owned(),
             one.models.join(", "),

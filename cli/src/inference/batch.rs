@@ -8,6 +8,7 @@ mod layout;
 mod object;
 mod records;
 mod requests;
+mod selection;
 mod source;
 mod table;
 mod template;
@@ -47,6 +48,7 @@ use answers::{ResultFile, Results, Written};
 use dependence::Dependence;
 use job::Job;
 use requests::Prompt;
+use selection::Selection;
 use source::Source;
 use template::Template;
 
@@ -70,14 +72,20 @@ pub(crate) fn run(
     let client = BatchClient::new(&endpoint, progress);
     match command {
         BatchCommand::Run(options) => {
-            let files = JobFiles::write(config, &endpoint, options)?;
+            let Some(files) = JobFiles::write(config, &endpoint, options)? else {
+                tables::inform(&format!(
+                    "No row of {} has an error, so nothing is run.",
+                    options.file.display()
+                ));
+                return Ok(ExitCode::SUCCESS);
+            };
             let folder = options.file.parent().unwrap_or(Path::new(""));
             let delivery = if options.detach {
                 None
             } else {
                 Some(Delivery::new(&options.output, folder, json, progress)?)
             };
-            let job = files.submit(&client, &options.file)?;
+            let job = files.submit(&client, options)?;
             if let Some(warning) = job.copies_warning() {
                 tables::inform(&warning);
             }
@@ -172,20 +180,23 @@ struct JobFiles {
 }
 
 impl JobFiles {
-    fn write(config: &Config, endpoint: &Endpoint, options: &BatchRun) -> anyhow::Result<Self> {
+    /// `None` if no row has failed.
+    fn write(config: &Config, endpoint: &Endpoint, options: &BatchRun) -> anyhow::Result<Option<Self>> {
+        let selection = Selection { limit: options.limit, only_failed: options.failed };
         let name = || options.file.display().to_string();
         let source = Source::open(&options.file, options.encoding.unwrap_or(UTF_8)).with_context(name)?;
         let temporary = || tempfile::tempfile().context("cannot create a temporary file");
         let requests = temporary()?;
         let Some(template) = &options.prompt else {
-            let route = requests::from_batch_lines(&source, BufWriter::new(&requests)).with_context(name)?;
+            let route = requests::from_batch_lines(&source, selection, BufWriter::new(&requests))
+                .with_context(name)?;
             if let Some(model) = &options.model {
                 anyhow::bail!(
                     "batch lines name their own model, so leave out --model: `pomona model alias NAME {}` makes it answer the NAME in the file",
                     shell_word(model)
                 );
             }
-            return Ok(Self { route, requests, rows: None });
+            return Ok(Some(Self { route, requests, rows: None }));
         };
         let read_schema = |path: &Path| {
             let schema =
@@ -203,21 +214,26 @@ impl JobFiles {
             max_tokens: options.max_tokens,
             temperature: options.temperature,
             effort: options.effort,
+            selection,
         };
         let rows = temporary()?;
         let converted =
             requests::from_rows(&source, &prompt, BufWriter::new(&requests), BufWriter::new(&rows));
-        for note in converted.with_context(name)?.notes() {
+        let converted = converted.with_context(name)?;
+        for note in converted.notes() {
             tables::inform(&note);
         }
-        Ok(Self { route: BatchEndpoint::Chat.path().to_owned(), requests, rows: Some(rows) })
+        let route = BatchEndpoint::Chat.path().to_owned();
+        Ok((converted.requests > 0).then_some(Self { route, requests, rows: Some(rows) }))
     }
 
-    fn submit(self, client: &BatchClient<'_>, path: &Path) -> anyhow::Result<Job> {
+    fn submit(self, client: &BatchClient<'_>, options: &BatchRun) -> anyhow::Result<Job> {
+        let path = &options.file;
         let input = client.upload("requests.jsonl", &self.requests)?;
         let rows = self.rows.map(|rows| client.upload("rows.jsonl", &rows)).transpose();
         let rows = rows.inspect_err(|_| client.discard_file(&input))?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let name = if options.failed { selection::input_name(&name) } else { name.into_owned() };
         let request = json!({
             "input_file_id": input,
             "endpoint": self.route,

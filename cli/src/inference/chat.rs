@@ -15,10 +15,12 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::choice::usual_model;
+use crate::arguments::PullArguments;
 use crate::arguments::{Chat, ChatOptions, Run};
 use crate::client::endpoint::models::ModelEntry;
 use crate::client::endpoint::{Endpoint, check_chat};
 use crate::host::wait::try_wait_for;
+use crate::models::losses::Consent;
 use crate::models::store;
 use crate::terminal::progress::Progress;
 
@@ -156,7 +158,8 @@ fn find_or_pull(
         anyhow::bail!("{unknown} ({})", store::hub_tip(typed));
     }
 
-    let name = store::store(config, typed, None, progress)?.name;
+    let source = PullArguments { source: typed.to_owned(), ..PullArguments::default() };
+    let name = store::store(config, &source, Consent::of(false, false), progress)?.name;
     // A node's endpoint lists the model before the coordinator can plan it.
     store::await_listing(config, &name);
     let model = try_wait_for(store::CATALOGUE_TIMEOUT, || ChatModel::find(endpoint, name.as_str()))?;

@@ -429,7 +429,7 @@ pub(crate) mod fixtures {
             context,
             created_s: 0,
         };
-        ModelStatus { record, task: None, trained_context: None, usable_context: None }
+        ModelStatus { record, task: None, trained_context: None, usable_context: None, fingerprint: None }
     }
 }
 

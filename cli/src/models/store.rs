@@ -1,6 +1,6 @@
 //! Pulls and lists the models of this machine's store.
 
-mod last_copy;
+mod adapter;
 pub(crate) mod local;
 mod own_copy;
 mod page_pull;
@@ -9,6 +9,7 @@ mod remote;
 mod remove;
 mod rm;
 mod show;
+mod taken_name;
 mod tips;
 mod update;
 mod warnings;
@@ -39,6 +40,7 @@ use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::wait::wait_for;
 use crate::host::{start, store_node};
+use crate::models::losses::Consent;
 use crate::terminal::progress::Progress;
 use crate::terminal::{format, tables};
 
@@ -74,6 +76,11 @@ impl Source {
         }
     }
 
+    fn of_pull(config: &Config, arguments: &PullArguments) -> anyhow::Result<Self> {
+        let stored = arguments.adapter.as_ref().and_then(|_| adapter::stored_base(config, &arguments.source));
+        stored.map_or_else(|| Self::of(&arguments.source), |base| Ok(Self::Local(base)))
+    }
+
     fn name(&self, text: &str, given: Option<&str>) -> anyhow::Result<ModelName> {
         let default = match self {
             Self::Hub(source) => source.default_name(),
@@ -87,9 +94,26 @@ impl Source {
         }
     }
 
+    /// Whether the model of this name came from this repository, whose publisher decides what its next revision is.
+    fn is_revision_of(&self, puller: &Puller, name: &ModelName) -> bool {
+        matches!(self, Self::Hub(source) if source.default_name().as_ref() == Some(name) || puller.has_from(source, name))
+    }
+
     /// Brings the model into this machine's store.
-    fn store(&self, config: &Config, name: &ModelName, progress: &Progress) -> anyhow::Result<ModelRecord> {
-        let puller = puller(config)?;
+    fn store(
+        &self,
+        config: &Config,
+        name: &ModelName,
+        (arguments, consent): (&PullArguments, Consent),
+        progress: &Progress,
+    ) -> anyhow::Result<ModelRecord> {
+        let mut puller = puller(config)?;
+        if !self.is_revision_of(&puller, name) {
+            puller.confirm_replacement = Some(taken_name::confirm_replacement(config, consent, progress));
+        }
+        if let Some(text) = &arguments.adapter {
+            puller.adapter = Some(adapter::fetch(&puller, text, name, &mut shown_in(progress.bytes()))?);
+        }
         let record = match self {
             Self::Local(model) => {
                 let record = puller.import_located(name, model, &mut shown_in(progress.bytes()))?;
@@ -117,14 +141,15 @@ pub(crate) fn pull(
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<()> {
+    let consent = Consent::of(arguments.yes, json);
     let has_targets = !arguments.nodes.is_empty() || !arguments.pools.is_empty();
     if has_targets && !own_copy::is_for_itself(config, arguments) {
-        return remote::pull(config, arguments, json, progress);
+        return remote::pull(config, arguments, consent, json, progress);
     }
     if own_copy::pull(config, arguments, json, progress)? {
         return Ok(());
     }
-    let record = store(config, &arguments.source, arguments.name.as_deref(), progress)?;
+    let record = store(config, arguments, consent, progress)?;
     if let Some(taken) = await_listing(config, &record.name) {
         let (problem, remedy) = local::explain(&record.name, &taken);
         tables::inform(&format!("warning: {problem}: {remedy}"));
@@ -168,16 +193,19 @@ pub(crate) fn await_listing(config: &Config, name: &ModelName) -> Option<String>
 /// Pulls a model to this machine.
 pub(crate) fn store(
     config: &Config,
-    text: &str,
-    name: Option<&str>,
+    arguments: &PullArguments,
+    consent: Consent,
     progress: &Progress,
 ) -> anyhow::Result<ModelRecord> {
-    let source = Source::of(text)?;
+    let (text, name) = (arguments.source.as_str(), arguments.name.as_deref());
+    let source = Source::of_pull(config, arguments)?;
     let is_bare = matches!(source, Source::Hub(_)) && !text.contains('/');
     if is_bare {
         refuse_misspelling(config, text)?;
     }
-    match source.store(config, &source.name(text, name)?, progress) {
+    let name = source.name(text, name)?;
+    taken_name::confirm_name(config, &name, consent)?;
+    match source.store(config, &name, (arguments, consent), progress) {
         Err(error) if is_bare && matches!(error.downcast_ref(), Some(PullError::NoSuchModel(_))) => {
             bail!("`{text}` was not found, and names on the hub are OWNER/MODEL: {}", tips::ollama_tip(text))
         }
@@ -273,7 +301,7 @@ pub(crate) fn puller(config: &Config) -> anyhow::Result<Puller> {
         .with_context(|| format!("cannot create {}", models.display()))?;
     let engine = pomona_node::engine_path(config).filter(|_| config.engine == EngineKind::Mlx);
     let served = update::served(config);
-    Ok(Puller { models, engine, served })
+    Ok(Puller { models, engine, served, ..Puller::default() })
 }
 
 /// Name in Ollama or LM Studio, if it is valid here.

@@ -1,6 +1,7 @@
 //! Sizes, times and counts as text.
 
 use chrono::{DateTime, Local};
+pub(crate) use pomona_admin::some_of;
 use pomona_clocks::wall_s;
 use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_report::document;
@@ -57,15 +58,6 @@ pub(crate) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
     let count = count.to_string();
     let plural = if count == "1" { "" } else { "s" };
     format!("{count} {noun}{plural}")
-}
-
-/// The first names of a list, and a count of the others.
-pub(crate) fn some_of(names: &[String]) -> String {
-    const NAMED: usize = 5;
-    match names.len().saturating_sub(NAMED) {
-        0 => names.join(", "),
-        more => format!("{} and {more} more", names[..NAMED].join(", ")),
-    }
 }
 
 /// A table cell for a value that may be unknown.

@@ -56,7 +56,7 @@ impl Progress {
         self.above_bars(|| crate::terminal::tables::inform(text));
     }
 
-    fn above_bars<T>(&self, write: impl FnOnce() -> T) -> T {
+    pub(crate) fn above_bars<T>(&self, write: impl FnOnce() -> T) -> T {
         // indicatif panics if it cannot clear its bars, as on a terminal that was closed.
         if io::stderr().is_terminal() { self.0.suspend(write) } else { write() }
     }

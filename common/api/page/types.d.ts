@@ -67,6 +67,7 @@ interface UsageRecord {
   outcome: string;
   cloud?: string;
   first_node?: string;
+  fingerprint?: string;
   first_token_ms?: number;
   missed?: string[];
   /** Of each finished answer; only the endpoint that served the request has it. */
@@ -305,6 +306,8 @@ interface AdminData {
       weight_bytes: number;
       context: number;
       usable_context?: number | null;
+      dequantized_bytes: number;
+      fingerprint?: string | null;
     }[];
     nodes: (Omit<Mac, "report"> & { words?: string | null })[];
     team?: { url: string | null } | null;
@@ -341,4 +344,9 @@ interface View {
   /** Scrolls with what it adds, unless the reader has scrolled up. */
   followsEnd?: boolean;
   render(endpoint: Endpoint, subpath: string): Child;
+}
+
+interface Loss {
+  kind: string;
+  text: string;
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod context_limit;
 pub(crate) mod default_model;
+pub(crate) mod fingerprint;
 pub(crate) mod model_cache;
 pub(crate) mod naming;
 pub(crate) mod stop_handle;
@@ -122,9 +123,14 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Values for the sampling fields that a request omits: the operators', else the model's own.
-    fn sampling_defaults(&self, _model: &ModelRecord) -> impl Future<Output = SamplingDefaults> + Send {
-        std::future::ready(SamplingDefaults::default())
+    /// The operators' values for the sampling fields that a request omits. They come before the model's own.
+    fn sampling_overrides(&self, _model: &ModelName) -> SamplingDefaults {
+        SamplingDefaults::default()
+    }
+
+    /// A model's own sampling defaults; `None` while no machine that stores it can send them.
+    fn own_sampling(&self, _model: &ModelRecord) -> impl Future<Output = Option<SamplingDefaults>> + Send {
+        std::future::ready(Some(SamplingDefaults::default()))
     }
 
     /// A model's vision settings; `None` if it reads text only. Text requests do not ask. Fails with

@@ -73,6 +73,7 @@ pub use access::operators::invite_operator;
 pub use access::owner::{OWNER_HEADER, owner_secret};
 pub use access::{Access, LineOptions, PendingCharge, Tenancy};
 pub use backend::default_model::{default_model, usual_model};
+pub use backend::fingerprint::fingerprint;
 pub use backend::model_cache::{ModelCache, SamplingCache, VisionCache};
 pub use backend::naming::{find_model, resolve_model, taken_name};
 pub use backend::stop_handle::{StopHandle, StopSignal, stop_pair};

@@ -222,7 +222,7 @@ pub enum CoordinatorMessage {
 }
 
 /// Everything that turns text into token ids and back for one model.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TextBundle {
     pub tokenizer_json: Vec<u8>,
     /// Jinja source; empty when the model has no chat template.

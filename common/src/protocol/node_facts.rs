@@ -100,4 +100,10 @@ pub struct NodeFacts {
     pub unpublished: BTreeSet<String>,
     #[serde(skip_serializing_if = "RevivedKeys::is_empty")]
     pub revived_keys: RevivedKeys,
+    /// Whether the node can open a model [with an adapter](crate::ModelDigests::has_adapter).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub applies_adapters: bool,
+    /// The `system_fingerprint` of each stored model's answers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub fingerprints: BTreeMap<ModelName, String>,
 }

@@ -326,6 +326,11 @@ impl ModelText {
         &self.defaults
     }
 
+    /// The files' settings that it was made from.
+    pub fn bundle(&self) -> &TextBundle {
+        &self.bundle
+    }
+
     /// Tokens that end an answer.
     pub fn stop_tokens(&self) -> &[u32] {
         &self.bundle.stop_tokens

@@ -80,6 +80,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Reply {
         AddModel(record) => add_model(state, record),
         UpdateModel(version) => update_model(state, version),
         RemoveModel(name) => remove_model(state, name),
+        RetireModel(name) => retire_model(state, name),
         SetPlan(plan) => set_plan(state, plan),
         RecordKills { node, instance, total, now_s } => record_kills(state, *node, (*instance, *total), *now_s),
         AnnounceCoordinator { number, name, laptop, address } => coordinators::announce(state, *number, name, *laptop, *address),
@@ -203,6 +204,15 @@ fn remove_model(state: &mut ClusterState, name: &ModelName) -> Reply {
         }
         None => Reply::Unchanged,
     }
+}
+
+fn retire_model(state: &mut ClusterState, name: &ModelName) -> Reply {
+    let pools = state.placement.policy(name).pools;
+    let reply = remove_model(state, name);
+    if !pools.is_empty() {
+        state.placement.policies.insert(name.clone(), crate::ModelPolicy { pools, ..Default::default() });
+    }
+    reply
 }
 
 fn set_plan(state: &mut ClusterState, plan: &Plan) -> Reply {

@@ -291,6 +291,8 @@ pub enum Command {
     ProlongKey { id: KeyId, terms: Box<KeyTerms>, expires_s: u64 },
     /// Records that the weights with this digest came from a path or a private repository.
     MarkUnpublished(String),
+    /// As `RemoveModel`, but its pools stay for the next model of that name.
+    RetireModel(ModelName),
 }
 
 impl From<BatchCommand> for Command {

@@ -80,6 +80,7 @@ impl Command {
             | Command::CapUses { .. }
             | Command::ProlongKey { .. } => READ_BY_ALL,
             Command::MarkUnpublished(_) => 24,
+            Command::RetireModel(_) => 25,
             Command::SetSampling(made) => {
                 let fields = made.set.models.values().flat_map(|values| values.fields());
                 fields.map(sampling_field_since).fold(READ_BY_ALL, u8::max)

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use pomona_common::{Class, ModelName, NodeId};
+use pomona_common::{Class, ModelName, NodeId, SamplingDefaults};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::context::Context;
 use crate::month::Month;
@@ -59,16 +59,22 @@ pub struct PastRequest {
     /// The first answer's wait for a slot.
     pub queue_ms: Option<f64>,
     pub took_ms: Option<f64>,
-    /// The first answer's prompt tokens.
-    pub prompt_tokens: u32,
-    pub cached_tokens: u32,
-    /// Sum over all answers.
+    /// These three are sums over all answers, as in a month's totals.
+    pub prompt_tokens: u64,
+    pub cached_tokens: u64,
     pub completion_tokens: u64,
     pub joules: Option<f64>,
     /// As the endpoint wrote it.
     pub outcome: String,
     /// The budgets that it missed.
     pub missed: Vec<String>,
+    /// `None` for clouds and adopted servers, and in records of 0.10.0.
+    pub fingerprint: Option<String>,
+    /// The seed and the sampling in force, as a request's fields.
+    pub sampling: Option<Map<String, Value>>,
+    /// Of all its answers, in OpenAI's words.
+    #[serde(default)]
+    pub finish_reasons: Vec<String>,
 }
 
 impl RequestQuery {
@@ -157,6 +163,7 @@ fn describe(record: Record, line: &str, context: &Context) -> PastRequest {
     let first = record.answers.first().unwrap_or(&unknown);
     let last_node = first.node.or(record.first_node);
 
+    let sum = |tokens: fn(&AnswerRecord) -> u32| record.answers.iter().map(tokens).map(u64::from).sum();
     PastRequest {
         at_ms: record.at_ms,
         request: fields["request"].as_str().unwrap_or_default().to_owned(),
@@ -169,14 +176,26 @@ fn describe(record: Record, line: &str, context: &Context) -> PastRequest {
         first_token_ms: record.first_token_ms,
         queue_ms: fields["answers"][0]["queue_ms"].as_f64(),
         took_ms: fields["took_ms"].as_f64(),
-        prompt_tokens: first.prompt_tokens,
-        cached_tokens: first.cached_tokens,
-        completion_tokens: record.answers.iter().map(|answer| u64::from(answer.completion_tokens)).sum(),
+        prompt_tokens: sum(|answer| answer.prompt_tokens),
+        cached_tokens: sum(|answer| answer.cached_tokens),
+        completion_tokens: sum(|answer| answer.completion_tokens),
+        fingerprint: fields["fingerprint"].as_str().map(str::to_owned),
+        sampling: fields["sampling"].as_object().map(with_neutral_values),
+        finish_reasons: serde_json::from_value(fields["finish_reasons"].clone()).unwrap_or_default(),
         joules: record.answers.iter().filter_map(|answer| answer.joules).reduce(|sum, joules| sum + joules),
         model: record.model,
         outcome: record.outcome,
         missed: record.missed,
     }
+}
+
+/// A record leaves these out. A repetition has to name them, or it would get the model's defaults.
+fn with_neutral_values(recorded: &Map<String, Value>) -> Map<String, Value> {
+    let mut sampling = recorded.clone();
+    for (field, neutral) in BTreeMap::from(SamplingDefaults::built_in()) {
+        sampling.entry(field).or_insert((neutral as u64).into());
+    }
+    sampling
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ impl Replica {
     }
 
     /// Reason why some coordinator cannot read a command, which is not written then.
-    fn too_new(&self, command: &Command) -> Option<String> {
+    pub fn too_new(&self, command: &Command) -> Option<String> {
         let metrics = self.metrics();
         let members = metrics.membership_config.nodes().map(|(number, _)| *number);
         let others = members.filter(|number| *number != metrics.id);

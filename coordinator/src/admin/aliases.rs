@@ -1,12 +1,12 @@
 //! Model aliases.
 
-use pomona_admin::aliases::{self as api, ModelAliases};
-use pomona_admin::versioned::Change;
+use pomona_admin::aliases::{self as api, AliasChange, ModelAliases};
 use pomona_admin::{Changed, unknown_name};
 use pomona_common::{AliasPattern, ModelName};
 
+use super::losses::privacy_lost_with;
 use super::versioned::{base_set, commit, history, reject_problems};
-use super::{AdminCaller, AdminError, Routes, bad_request, current};
+use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current};
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::SHOW, show).add(&api::CHANGE, change)
@@ -18,11 +18,7 @@ async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<ModelAliase
     Ok(ModelAliases { version: now.version, aliases: now.models, history: history(&state.aliases) })
 }
 
-async fn change(
-    admin: AdminCaller,
-    []: [String; 0],
-    change: Change<Option<ModelName>>,
-) -> Result<Changed, AdminError> {
+async fn change(admin: AdminCaller, []: [String; 0], change: AliasChange) -> Result<Changed, AdminError> {
     let state = current(&admin).await?;
     let mut set = base_set(&state.aliases, change.to_version)?;
     for (pattern, model) in change.set {
@@ -41,5 +37,11 @@ async fn change(
         set.models.insert(pattern, model);
     }
     reject_problems(&set.problems())?;
+    if let Some(loss) = privacy_lost_with(&state, &set).filter(|_| !change.ends_privacy) {
+        return Err(conflict(format!(
+            "{} Nothing was changed: `\"ends_privacy\": true` accepts that",
+            loss.text
+        )));
+    }
     commit(&admin, &state, set, change.by).await
 }

@@ -75,7 +75,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         SetComfort { node: id, comfort } => ("node.comfort", node(id), text(comfort)),
         Batch(command) => describe_batch(state, command),
         RemoveCoordinator(number) | RetireCoordinator { number, .. } => ("coordinator.remove", number.to_string(), none()),
-        RemoveModel(name) => ("model.remove", name.to_string(), none()),
+        RemoveModel(name) | RetireModel(name) => ("model.remove", name.to_string(), none()),
         SetPolicy { model, policy } => ("model.place", model.to_string(), text(policy)),
         StopModel { model, node: id, .. } => ("model.stop", model.to_string(), id.as_ref().map_or_else(none, node)),
         ResumeModel { model, .. } => ("model.resume", model.to_string(), none()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pomona_admin::models::{Copies, NodeProblem, Removal, RemovalScope, StoredModel};
-use pomona_admin::{Changed, models as api, unknown_name};
+use pomona_admin::{Changed, ErrorCode, models as api, unknown_name};
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{ModelName, ModelRecord, NodeId};
@@ -51,7 +51,19 @@ async fn stored(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Vec<S
 /// to be cleared first.
 async fn remove(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Changed, AdminError> {
     let name: ModelName = name.parse().map_err(bad_request)?;
-    write(&admin, Command::RemoveModel(name)).await
+    remove_entry(&admin, name).await
+}
+
+/// Keeps the model's pools, or a Mac that returns with a copy would bring it back without them. An older coordinator
+/// cannot read that command, and must not hold up a removal.
+async fn remove_entry(admin: &AdminCaller, model: ModelName) -> Result<Changed, AdminError> {
+    if !admin.backend.replica.known().placement.policy(&model).pools.is_empty() {
+        match write(admin, Command::RetireModel(model.clone())).await {
+            Err(refusal) if refusal.code == ErrorCode::Conflict => {}
+            written => return written,
+        }
+    }
+    write(admin, Command::RemoveModel(model)).await
 }
 
 /// Sends a request to a node's store. The error completes a sentence about the node.
@@ -66,7 +78,7 @@ fn holders(admin: &Admin, model: &ModelName) -> Nodes {
     nodes
 }
 
-fn copies(admin: &Admin, model: &ModelName) -> Copies {
+pub(super) fn copies(admin: &Admin, model: &ModelName) -> Copies {
     let (state, connected) = (admin.backend.replica.known(), admin.backend.sessions.all());
     let policy = state.placement.policy(model);
     let away = state.nodes.keys().filter(|id| !connected.contains_key(id));
@@ -180,7 +192,7 @@ async fn update_catalogue(
     wait_for_rescan(admin, model, cleared).await;
     if holders(admin, model).is_empty() {
         tokio::time::sleep(api::LEADER_LAG).await;
-        write(admin, Command::RemoveModel(model.clone())).await?;
+        remove_entry(admin, model.clone()).await?;
     }
     Ok(())
 }

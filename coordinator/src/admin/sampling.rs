@@ -3,6 +3,7 @@
 use pomona_admin::sampling::{self as api, FieldChanges, FieldValue, ModelSampling, Overrides};
 use pomona_admin::versioned::Change;
 use pomona_admin::{Changed, unknown_name};
+use pomona_api::Backend;
 use pomona_common::{Effort, FamilySampling, ModelName, ModelRecord, SamplingDefaults, SamplingOverrides};
 use pomona_decide::ClusterState;
 use serde_json::Value;

@@ -14,6 +14,7 @@ use pomona_admin::status::{
 };
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
+use pomona_common::ModelRecord;
 use pomona_decide::planner::Rejected;
 use pomona_decide::{ClusterState, Verdict, explain};
 use pomona_raft::Replica;
@@ -77,6 +78,7 @@ async fn whole(admin: &AdminCaller) -> Status {
         task: model.known_task(),
         trained_context: Some(model.context),
         usable_context: backend.usable_context(model, origin),
+        fingerprint: fingerprint(admin, model),
     });
     let coordinators = coordinators::listed(replica, &admin.peers);
     Status {
@@ -170,4 +172,14 @@ fn explain_empty_nodes(nodes: &mut [NodeStatus], state: &ClusterState, sessions:
             ),
         });
     }
+}
+
+/// The fingerprint that the holder with the latest copy of the catalogue's version reports.
+fn fingerprint(admin: &super::Admin, model: &ModelRecord) -> Option<String> {
+    let reported = admin.backend.sessions.all().into_values().filter_map(|node| {
+        let snapshot = node.snapshot();
+        let own = snapshot.stored_as(&model.name).filter(|own| own.digests == model.digests)?;
+        Some((own.created_s, snapshot.facts.fingerprints.get(&model.name)?.clone()))
+    });
+    reported.max().map(|(_, fingerprint)| fingerprint)
 }

@@ -194,30 +194,6 @@ impl CoordinatorBackend {
         self.ingress_stats.learn_length_refusals(refusals.made_by(&state.node_name(node)));
     }
 
-    /// A model's own sampling defaults; `None` while no node that stores it can send them.
-    pub(crate) async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
-        if let Some(known) = self.own_sampling.known(model) {
-            return Some(known);
-        }
-        let holders = self.holders(model);
-        let fetch = async {
-            for (connected, name) in &holders {
-                let fetched = pomona_dispatch::fetch_sampling(&connected.session, name).await;
-                if fetched.is_some() {
-                    return fetched;
-                }
-            }
-            None
-        };
-        if holders.is_empty() {
-            // Not remembered as a failure: a node may connect in the next moment.
-
-            None
-        } else {
-            self.own_sampling.get(model, fetch).await
-        }
-    }
-
     /// Asks the nodes that store a model how it takes images, unless that is known.
     pub(crate) async fn known_vision(&self, model: &ModelRecord) -> VisionAnswer {
         if let Some(known) = self.visions.known(model) {
@@ -307,9 +283,31 @@ impl Backend for CoordinatorBackend {
         SamplingOverrides::effort_of(self.replica.known().sampling.current(), model)
     }
 
-    async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
-        let own = self.own_sampling(model).await.unwrap_or_default();
-        SamplingOverrides::of(self.replica.known().sampling.current(), &model.name).or(own)
+    fn sampling_overrides(&self, model: &ModelName) -> SamplingDefaults {
+        SamplingOverrides::of(self.replica.known().sampling.current(), model)
+    }
+
+    async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
+        if let Some(known) = self.own_sampling.known(model) {
+            return Some(known);
+        }
+        let holders = self.holders(model);
+        let fetch = async {
+            for (connected, name) in &holders {
+                let fetched = pomona_dispatch::fetch_sampling(&connected.session, name).await;
+                if fetched.is_some() {
+                    return fetched;
+                }
+            }
+            None
+        };
+        if holders.is_empty() {
+            // Not remembered as a failure: a node may connect in the next moment.
+
+            None
+        } else {
+            self.own_sampling.get(model, fetch).await
+        }
     }
 
     async fn vision(&self, model: &ModelRecord) -> VisionAnswer {

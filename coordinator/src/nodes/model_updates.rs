@@ -21,6 +21,24 @@ pub(crate) fn taken_name(state: &ClusterState, node: NodeId, record: &ModelRecor
     pomona_api::taken_name(record, &models, &state.aliases.in_force())
 }
 
+/// The command that adds a node's model to the catalogue. Taking an alias's name moves the team's traffic, so it is audited.
+pub(crate) fn addition(state: &ClusterState, node: NodeId, model: &ModelRecord, now_s: u64) -> Command {
+    let command = Command::AddModel(model.clone());
+    let Some(hidden) =
+        state.aliases.in_force().named(model.name.as_str()).filter(|to| **to != model.name).cloned()
+    else {
+        return command;
+    };
+    let record = AuditRecord {
+        by: Caller::Node(node).audit_name(state).unwrap_or_default(),
+        action: "model.add".to_owned(),
+        subject: model.name.to_string(),
+        detail: format!("hides the alias for {hidden}"),
+        at_s: now_s,
+    };
+    Command::Audited(Box::new(Audited { record, command }))
+}
+
 /// Calls `read` with the updates that these nodes report.
 pub(crate) fn with_updates<T>(
     state: &ClusterState,

@@ -215,6 +215,10 @@ impl Snapshot {
         facts.dormant.retain(|model| self.stored_as(model).is_some());
         facts.without_room_to_wake.retain(|model| facts.dormant.contains(model));
         facts.hub_models.retain(|model| self.stored_as(model).is_some());
+        facts.fingerprints.retain(|model, fingerprint| {
+            let is_plain = fingerprint.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+            self.stored_as(model).is_some() && fingerprint.len() <= MAX_DIGEST_CHARS && is_plain
+        });
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
         let digests = facts.unpublished.into_iter().filter(|digest| digest.len() <= MAX_DIGEST_CHARS);
         facts.unpublished = digests.take(2 * limits::MODELS).collect();

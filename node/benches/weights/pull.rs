@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use pomona_common::{ModelName, durable};
-use pomona_node::pull::{Puller, Served};
+use pomona_node::pull::Puller;
 use pomona_node::store::write_record;
 use serde_json::{Map, Value, json};
 
@@ -32,7 +32,7 @@ pub(crate) fn rounds(count: usize) -> (Vec<f64>, Vec<f64>) {
         seconds
     };
     let pull = || {
-        let puller = Puller { models: models.clone(), engine: None, served: Served::default() };
+        let puller = Puller { models: models.clone(), ..Puller::default() };
         puller.import(&name, &source, &mut |_| {}).unwrap();
     };
     let copy = || {

@@ -6,6 +6,7 @@ pub(crate) mod draft_attention;
 pub mod experts;
 pub mod hadamard;
 pub mod linear;
+pub mod low_rank;
 pub mod mask;
 mod paged_head;
 pub(crate) mod pooling;

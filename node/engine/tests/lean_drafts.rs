@@ -37,7 +37,7 @@ fn a_draft_reads_30_percent_of_the_output_layer_and_copies_none() {
     // An answer of common tokens keeps the drafts lean.
     let vocabulary = DraftVocabulary::after(&text, &[1; 256], VOCAB as u32).unwrap();
     for (name, weight) in [("4 bits", in_4_bits(1024)), ("dense", Weight::Dense(floats(VOCAB, 64)))] {
-        let layer = Linear { weight, bias: None };
+        let layer = Linear::new(weight, None);
         let x = floats(1, layer.weight.shape().1);
         eval(layer.arrays()).unwrap();
         let before = active_memory().unwrap();

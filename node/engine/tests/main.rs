@@ -1,6 +1,7 @@
 //! The integration tests of this crate, as one program: each further one would compile and link the same code again.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
+mod adapters;
 mod conversations;
 #[path = "../src/fixtures.rs"]
 mod fixtures;

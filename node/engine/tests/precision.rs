@@ -16,9 +16,9 @@ use crate::fixtures::{apply_penalties, tiny_path};
 /// Largest difference of any logit in f32.
 pub(crate) const F32_TOLERANCE: f32 = 1e-3;
 /// Other kernels round elsewhere than mlx-lm, and two results may be off in opposite directions.
-const ERROR_FACTOR: f32 = 2.0;
+pub(crate) const ERROR_FACTOR: f32 = 2.0;
 /// Larger, since the median of few positions scatters.
-const MEDIAN_FACTOR: f32 = 3.0;
+pub(crate) const MEDIAN_FACTOR: f32 = 3.0;
 
 /// The types to test a model in: f32, and on a GPU also the bf16 in which it serves. The emulation of Metal follows a
 /// run in f32 on the same CPU.

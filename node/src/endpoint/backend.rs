@@ -148,12 +148,15 @@ impl Backend for NodeBackend {
         self.ingress.default_effort(model)
     }
 
-    async fn sampling_defaults(&self, model: &ModelRecord) -> SamplingDefaults {
-        let own = match self.store.settings(model) {
+    fn sampling_overrides(&self, model: &ModelName) -> SamplingDefaults {
+        self.ingress.sampling_overrides(model)
+    }
+
+    async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
+        match self.store.settings(model) {
             Some(stored) => stored.sampling,
             None => self.caches.sampling.get(model, self.ingress.fetch_sampling(&model.name)).await,
-        };
-        self.ingress.sampling_overrides(&model.name).or(own.unwrap_or_default())
+        }
     }
 
     async fn vision(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {

@@ -1,7 +1,89 @@
-//! LoRA adapters, as mlx-lm and PEFT save them. The engine applies none.
+//! Brings a LoRA adapter from a path or from the hub, for a pull to add to its base.
 
-pub(super) const REFUSAL: &str = "it is a LoRA adapter, not a whole model: merge it into its base model with \
-                                  `mlx_lm.fuse` or PEFT's `merge_and_unload`, and pull the result";
+use std::fs;
+use std::path::Path;
+
+use pomona_common::ModelName;
+use pomona_common::protocol::hub_origin::HubOrigin;
+use pomona_store::adapter::{self, Adapter};
+
+use super::staging::{self, check_disk, check_volume};
+use super::{Hub, HubSource, Progress, PullError, Puller, io_error};
+use crate::store::{check_name, unpack_folder};
+
+pub(super) const REFUSAL: &str =
+    "it is a LoRA adapter, not a whole model: run `pomona pull BASE --adapter ADAPTER --name NAME`";
+
+/// An adapter that a pull adds to the model which it stores.
+#[derive(Debug)]
+pub struct PulledAdapter {
+    pub(super) adapter: Adapter,
+    is_unpublished: bool,
+}
+
+impl PulledAdapter {
+    /// # Errors
+    /// It is damaged, or more than a plain LoRA.
+    pub fn read(path: &Path) -> Result<Self, PullError> {
+        Ok(Self { adapter: Adapter::read(path)?, is_unpublished: true })
+    }
+
+    /// A fine-tune is public only if both parts are, and no hub has its files.
+    pub(super) fn origin_with(&self, base: &HubOrigin) -> HubOrigin {
+        HubOrigin { is_unpublished: self.is_unpublished || base.is_unpublished, ..HubOrigin::default() }
+    }
+}
+
+impl Puller {
+    /// Downloads the adapter for the model of this name.
+    ///
+    /// # Errors
+    /// The hub fails for good, or has no plain LoRA there.
+    pub fn download_adapter(
+        &self,
+        hub: &Hub,
+        source: &HubSource,
+        name: &ModelName,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<PulledAdapter, PullError> {
+        check_name(&self.models, name)?;
+        check_volume(&self.models)?;
+        let listing = hub.listing(source)?;
+        let root = source.folder.as_ref().map(|folder| format!("{folder}/")).unwrap_or_default();
+        let entry = |file: &str| listing.entry(&format!("{root}{file}"));
+        let refused = |problem: String| PullError::Damaged { file: source.repository.to_string(), problem };
+        if entry(adapter::CONFIG_FILE).is_none()
+            || adapter::WEIGHT_FILES.into_iter().all(|file| entry(file).is_none())
+        {
+            let weights = adapter::WEIGHT_FILES.join(" or ");
+            return Err(refused(format!(
+                "it is no adapter, which has {root}{} and {weights}",
+                adapter::CONFIG_FILE
+            )));
+        }
+
+        let names =
+            [adapter::CONFIG_FILE].into_iter().chain(adapter::WEIGHT_FILES).chain(adapter::TEXT_FILES);
+        let files = names.filter_map(entry).map(|entry| hub.file(&listing, entry));
+        let files = files.collect::<Result<Vec<_>, _>>()?;
+        let bytes = files.iter().filter_map(|file| file.remote.size).fold(0, u64::saturating_add);
+        if bytes > adapter::MAX_BYTES {
+            return Err(refused(format!("{bytes} bytes exceed the limit of {}", adapter::MAX_BYTES)));
+        }
+        check_disk(&self.models, bytes)?;
+
+        let unpacked = unpack_folder(&self.models, name);
+        let folder = unpacked.join("adapter");
+        fs::create_dir_all(&folder).map_err(io_error(&folder))?;
+        let _lock = staging::lock(&unpacked, name)?;
+        let fetched =
+            files.iter().try_for_each(|file| listing.downloads.fetch(&file.remote, &folder, progress));
+        let read = fetched.and_then(|()| Ok(Adapter::read(&folder)?));
+        let _ = fs::remove_dir_all(&folder);
+        let _ = fs::remove_dir(&unpacked);
+        Ok(PulledAdapter { adapter: read?, is_unpublished: files.iter().any(|file| file.is_private) })
+    }
+}
 
 pub(super) fn is_adapter_file(name: &str) -> bool {
     // mlx-lm numbers its checkpoints: `0000100_adapters.safetensors`.
@@ -9,9 +91,9 @@ pub(super) fn is_adapter_file(name: &str) -> bool {
     is_of_mlx_lm || matches!(name, "adapter_config.json" | "adapter_model.safetensors" | "adapter_model.bin")
 }
 
+/// Only the operator knows whether the weights include it.
 pub(super) fn warn_left_out() {
     tracing::warn!(
-        "the LoRA adapter beside the model is left out: unless the weights include it, merge it with `mlx_lm.fuse`, \
-         and pull the result"
+        "the LoRA adapter beside the model is left out: unless the weights include it, name it with --adapter"
     );
 }

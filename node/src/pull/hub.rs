@@ -66,6 +66,8 @@ pub struct Snapshot {
     pub(super) repository: ModelName,
     pub(super) downloads: Downloads,
     pub(super) files: Vec<HubFile>,
+    /// Whether the repository has an adapter beside the model.
+    pub(super) has_adapter: bool,
     /// Optional, and perhaps of another repository.
     pub(super) mtp_head: Option<HubFile>,
 }
@@ -77,7 +79,7 @@ pub(super) struct HubFile {
     /// `None` unless the hub names a commit, and serves it to everybody.
     public: Option<PublicFile>,
     /// Whether its repository is private. A gated one is not.
-    is_private: bool,
+    pub(super) is_private: bool,
 }
 
 struct PublicFile {
@@ -238,13 +240,13 @@ impl Hub {
     pub fn snapshot(&self, source: &HubSource) -> Result<Snapshot, PullError> {
         let (listing, mut files) = self.model_files(source)?;
         let has_safetensors = files.iter().any(|file| is_safetensors(&file.remote.name));
-        if has_safetensors && listing.entries.iter().any(|entry| adapter::is_adapter_file(&entry.path)) {
-            adapter::warn_left_out();
-        }
+        let has_adapter =
+            has_safetensors && listing.entries.iter().any(|entry| adapter::is_adapter_file(&entry.path));
         drop_leftovers(&listing.downloads, &mut files)?;
         Ok(Snapshot {
             endpoint: self.recorded_endpoint(),
             files,
+            has_adapter,
             mtp_head: has_safetensors.then(|| self.mtp_head(&listing)).flatten(),
             repository: listing.repository,
             downloads: listing.downloads,

@@ -76,7 +76,7 @@ impl Puller {
             Err(error) if !folder.join("config.json").exists() => Err(error),
             _ => self.copy_folder(name, folder, progress),
         }?;
-        if has_adapter {
+        if has_adapter && self.adapter.is_none() {
             adapter::warn_left_out();
         }
         Ok(imported)

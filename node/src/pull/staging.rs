@@ -85,6 +85,7 @@ pub(super) fn is_resumable(error: &PullError) -> bool {
         PullError::Store(_)
         | PullError::Collision(_)
         | PullError::NeedsOperator(_)
+        | PullError::NotConfirmed(_)
         | PullError::Tokenizer(_)
         | PullError::Template { .. }
         | PullError::Unloadable(_)

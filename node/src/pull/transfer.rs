@@ -13,7 +13,7 @@ use super::checksum::Checksum;
 use super::download::length;
 use super::hub::{HubFile, Snapshot};
 use super::staging::{Staging, check_disk};
-use super::{Progress, PullError, Puller, io_error, is_safetensors, tower};
+use super::{Progress, PullError, Puller, adapter, io_error, is_safetensors, tower};
 use crate::store::{self, ORIGIN, hub_origin};
 
 /// First read of a weight file, which holds the header of most.
@@ -43,6 +43,9 @@ impl Puller {
         name: &ModelName,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
+        if snapshot.has_adapter && self.adapter.is_none() {
+            adapter::warn_left_out();
+        }
         Staging::run(&self.models, name, |staging| {
             let mut transfer = Transfer {
                 puller: self,
@@ -72,7 +75,7 @@ impl Transfer<'_> {
                 preflight::of_config(&self.head(file)?).map_err(PullError::Unsupported)?;
             }
         }
-        let origin = self.origin(&small, &weights);
+        let origin = self.origin(&small, &weights).filter(|_| self.puller.adapter.is_none());
         if let Some(record) = origin.as_ref().and_then(|origin| self.stored(name, origin)) {
             let _ = fs::remove_dir_all(&staging.path);
             hub_origin::write(&self.place, &snapshot.hub_origin()).map_err(super::io_error(&self.place))?;

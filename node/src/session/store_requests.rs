@@ -205,8 +205,7 @@ mod tests {
     /// A store, and a hub that accepts connections and never answers.
     fn requests(state: &Path) -> (StoreRequests, TcpListener) {
         let hub = TcpListener::bind("127.0.0.1:0").unwrap();
-        let puller =
-            Puller { models: state.join("models"), engine: None, served: crate::pull::Served::default() };
+        let puller = Puller { models: state.join("models"), ..Puller::default() };
         std::fs::create_dir_all(&puller.models).unwrap();
         let endpoint = format!("http://{}/", hub.local_addr().unwrap());
         let vault = Arc::new(Vault::at(state));

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use pomona_common::model_versions::ModelVersion;
 use pomona_common::vision::VisionSpec;
 use pomona_common::{ModelName, ModelRecord, SamplingDefaults};
-use pomona_store::StoreError;
+use pomona_store::{ModelFolder, StoreError};
 
 use super::record::Records;
 use super::{Versions, folder_of_name};
@@ -22,6 +22,8 @@ pub(crate) struct VersionSettings {
     pub(crate) sampling: Option<SamplingDefaults>,
     /// `Some(None)` if the model is blind.
     pub(crate) vision: Option<Option<VisionSpec>>,
+    /// Read with the sampling, and not again: it takes the whole tokenizer's file.
+    pub(crate) fingerprint: Option<String>,
 }
 
 impl VersionSettings {
@@ -29,14 +31,21 @@ impl VersionSettings {
         self.sampling.is_some() && self.vision.is_some()
     }
 
-    fn read_missing(&mut self, folder: &Path, model: &ModelName) {
+    fn read_missing(&mut self, folder: &Path, model: &ModelRecord) {
         if self.sampling.is_none() {
             self.sampling = pomona_store::sampling_defaults(folder).ok();
+            self.fingerprint = fingerprint(folder, model);
         }
         if self.vision.is_none() {
-            self.vision = read_vision(folder, model);
+            self.vision = read_vision(folder, &model.name);
         }
     }
+}
+
+/// The fingerprint that answers of the version in a folder have; `None` for an adopted server's model.
+pub fn fingerprint(folder: &Path, model: &ModelRecord) -> Option<String> {
+    let text = ModelFolder::open(folder).and_then(|files| files.text()).ok()?;
+    Some(pomona_api::fingerprint(&model.digests, &text, &pomona_store::sampling_defaults(folder).ok()?))
 }
 
 fn read_vision(folder: &Path, model: &ModelName) -> Option<Option<VisionSpec>> {
@@ -104,7 +113,7 @@ impl SettingsByVersion {
         let mut settings = self.of_version(version).unwrap_or_default();
         if !settings.is_complete() {
             let mut read = settings.clone();
-            read.read_missing(folder, &version.record.name);
+            read.read_missing(folder, &version.record);
             // Another program may have replaced the files since the scan saw them.
             if records.has_files_of(folder, &version.record) {
                 settings = read;

@@ -14,7 +14,7 @@ use crate::encoder::{self, EncoderConfig};
 use crate::header::{self, TensorFile, TensorInfo};
 use crate::limited::{read_config, read_limited};
 use crate::ngram_table::NgramTable;
-use crate::{StoreError, digest, mtp, names, text};
+use crate::{StoreError, adapter, digest, mtp, names, text};
 
 /// Longest JSON file that is read from a folder, tokenizers apart.
 pub(crate) const JSON_LIMIT: u64 = 16 * 1024 * 1024;
@@ -27,6 +27,8 @@ pub struct ModelFolder {
     pub config: DecoderConfig,
     /// `None` for a chat model.
     pub encoder: Option<EncoderConfig>,
+    /// Whether it is a fine-tune whose weights include an [adapter].
+    pub has_adapter: bool,
     /// The files that hold the weights.
     pub files: Vec<TensorFile>,
     /// Bytes of an MTP head of Qwen's hybrid models. It is optional, so `files` and the model's record leave it out.
@@ -51,11 +53,15 @@ impl ModelFolder {
         json: &[u8],
         read_files: fn(&Path) -> Result<Vec<TensorFile>, StoreError>,
     ) -> Result<Self, StoreError> {
-        let (config, encoder) = encoder::parse(json)
+        let base = adapter::base_config(json);
+        let (config, encoder) = encoder::parse(base.as_deref().unwrap_or(json))
             .map_err(|problem| StoreError::invalid(&path.join("config.json"), problem))?;
         let files = read_files(path)?;
         shards::check(path, &files)?;
         let tensors = files.iter().flat_map(|file| &file.tensors);
+        if base.is_some() && !tensors.clone().any(|(name, _)| adapter::is_factor(name)) {
+            return Err(StoreError::invalid(path, "its adapter is missing: pull the model again"));
+        }
         let of_head = tensors.filter(|(name, _)| names::of_mtp_head(name).is_some());
         let (mtp_head_bytes, mtp_head_file) = match of_head.map(|(_, tensor)| tensor.bytes).sum() {
             _ if !config.supports_mtp_head => (0, None),
@@ -79,6 +85,7 @@ impl ModelFolder {
             path: path.to_owned(),
             config,
             encoder,
+            has_adapter: base.is_some(),
             files,
             mtp_head_bytes,
             mtp_head_file,
@@ -174,6 +181,7 @@ impl ModelFolder {
         paths.extend(self.files.iter().map(|file| file.path.as_path()));
         let bundle = self.text()?;
         let digest = digest::of_files(&paths, observe)?;
+        let digest = if self.has_adapter { ModelDigests::of_weights_with_adapter(&digest) } else { digest };
         let weights = match &self.encoder {
             Some(encoder) if encoder.spec.asks_yes_no => ModelDigests::of_yes_no_weights(&digest),
             // Also without a table, since the mark keeps the model from nodes that cannot run it.
@@ -199,6 +207,12 @@ impl ModelFolder {
             created_s,
         })
     }
+}
+
+/// Reads the configuration of a folder's architecture, which for a fine-tune is its base's.
+pub(crate) fn architecture_config(folder: &Path) -> Result<Vec<u8>, StoreError> {
+    let json = read_config(&folder.join("config.json"), JSON_LIMIT)?;
+    Ok(adapter::base_config(&json).unwrap_or(json))
 }
 
 /// Reads the headers of a folder's weight files; tensors keep the names that they have there.

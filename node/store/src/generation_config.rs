@@ -38,7 +38,9 @@ pub fn sampling_defaults(folder: &Path) -> Result<SamplingDefaults, StoreError> 
 }
 
 fn family_sampling(folder: &Path) -> Result<Option<FamilySampling>, StoreError> {
-    let Some(section) = config::text_section(read_json(&folder.join("config.json"))?) else {
+    let Some(section) =
+        config::text_section(crate::adapter::into_base(read_json(&folder.join("config.json"))?))
+    else {
         return Ok(None);
     };
     let chat_template = template::template_of(folder, &read_json(&folder.join("tokenizer_config.json"))?)?;

@@ -3,6 +3,7 @@
 //! [`blocks`] is the disk tier of the KV cache, and [`transfer`] moves its payloads between engines.
 #![forbid(unsafe_code)]
 
+pub mod adapter;
 pub mod blocks;
 pub mod config;
 mod config_error;

@@ -161,7 +161,7 @@ pub fn normalize_encoder(path: &Path, provenance: &Provenance) -> Result<(), Sto
 }
 
 /// Files are replaced, never written through: they may be links.
-fn replace(file: &Path, content: &str) -> Result<(), StoreError> {
+pub(crate) fn replace(file: &Path, content: &str) -> Result<(), StoreError> {
     if file.exists() {
         fs::remove_file(file).map_err(StoreError::io(file))?;
     }

@@ -86,10 +86,18 @@ fn packing(value: &Value) -> Result<Packing, ConfigError> {
             return Err(ConfigError::Unsupported(format!("quantization mode `{other}` is not supported")));
         }
     };
-    let number = |name: &str| {
-        value.get(name).and_then(Value::as_u64).ok_or_else(|| format!("quantization.{name} is missing"))
+    // As in MLX, a missing number is the mode's default. A layer does not inherit the model's.
+    let (group_size, bits) = match mode {
+        Mode::Affine => (64, 4),
+        Mode::Mxfp4 => (32, 4),
+        Mode::Mxfp8 => (32, 8),
+        Mode::Nvfp4 => (16, 4),
     };
-    Packing::new(mode, number("group_size")?, number("bits")?)
+    let number = |name: &str, default: u64| match &value[name] {
+        Value::Null => Ok(default),
+        number => number.as_u64().ok_or_else(|| format!("quantization.{name} is not a whole number")),
+    };
+    Packing::new(mode, number("group_size", group_size)?, number("bits", bits)?)
 }
 
 impl Packing {
@@ -139,6 +147,18 @@ mod tests {
         Ok(())
     }
 
+    /// As `mlx_lm.convert --quant-predicate mixed_4_6` writes it.
+    #[test]
+    fn a_layers_missing_number_is_the_default_of_its_mode() -> Result<(), ConfigError> {
+        let value = json!({
+            "group_size": 32, "bits": 8, "a": { "group_size": null, "bits": 6, "mode": "affine" }, "b": { "mode": "nvfp4" },
+        });
+        let quantization = Quantization::parse(Some(&value), None, TensorNames::default())?.ok_or("none")?;
+        let of = |layer| quantization.of(layer).map(|packing| (packing.group_size, packing.bits));
+        assert_eq!(["a", "b", "c"].map(of), [(64, 6), (16, 4), (32, 8)].map(Some));
+        Ok(())
+    }
+
     #[test]
     fn shapes_tell_the_packing() {
         for (words, scales, has_biases, expected) in [
@@ -161,6 +181,7 @@ mod tests {
     fn unsupported_quantisation_is_rejected() {
         for (of_mlx, word) in [
             (json!({ "group_size": 32, "bits": 7 }), "7 bits"),
+            (json!({ "group_size": "32", "bits": 4 }), "not a whole number"),
             (json!({ "group_size": 64, "bits": 4, "mode": "mxfp4" }), "groups of 64"),
             (json!({ "group_size": 64, "bits": 4, "mode": "abc" }), "abc"),
         ] {

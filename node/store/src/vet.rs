@@ -3,10 +3,9 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::folder::{JSON_LIMIT, ModelFolder};
+use crate::folder::{ModelFolder, architecture_config};
 use crate::layer_kind::LayerKind;
-use crate::limited::read_limited;
-use crate::{SUPPORTED_MODELS_HINT, StoreError, mtp, preflight, text, with_working_encoders};
+use crate::{SUPPORTED_MODELS_HINT, StoreError, adapter, mtp, preflight, text, with_working_encoders};
 
 /// Tensor that is computed from the configuration; old files have it.
 const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
@@ -21,7 +20,7 @@ impl ModelFolder {
     /// The file and what is wrong with it.
     pub fn vet(&self) -> Result<(), StoreError> {
         let config = self.path.join("config.json");
-        preflight::of_config(&read_limited(&config, JSON_LIMIT)?)
+        preflight::of_config(&architecture_config(&self.path)?)
             .map_err(|problem| StoreError::invalid(&config, problem))?;
         let is_of_head = |name: &String| mtp::tensor_name(name) == mtp::HIDDEN_NORM;
         for file in &self.files {
@@ -63,6 +62,10 @@ impl ModelFolder {
 
     /// Whether the engine reads a tensor, or can do without it.
     fn takes(&self, name: &str) -> bool {
+        // The engine refuses a factor that it does not apply.
+        if adapter::is_factor(name) {
+            return self.has_adapter;
+        }
         let layers = self.config.num_hidden_layers;
         let of_encoder = self.encoder.as_ref().and_then(|encoder| encoder.takes(name, layers));
         of_encoder.unwrap_or_else(|| self.takes_of_decoder(name))

@@ -19,8 +19,7 @@ use serde_json::Value;
 
 use crate::StoreError;
 use crate::config::DecoderConfig;
-use crate::folder::{JSON_LIMIT, tensor_files};
-use crate::limited::read_config;
+use crate::folder::{architecture_config, tensor_files};
 use fields::Config;
 pub use tensors::{Inventory, tensor_name};
 pub use tower::{
@@ -45,7 +44,7 @@ impl VisionFolder {
     /// A file cannot be read, or the tower is not supported or contradicts its configuration.
     pub fn open(folder: &Path) -> Result<Option<Self>, StoreError> {
         let path = folder.join("config.json");
-        let Some(parsed) = parse(&read_config(&path, JSON_LIMIT)?).transpose() else {
+        let Some(parsed) = parse(&architecture_config(folder)?).transpose() else {
             return Ok(None);
         };
         let (mut files, mut stored) = (Vec::new(), BTreeMap::new());

@@ -49,11 +49,7 @@ fn folder_of(files: &Files) -> tempfile::TempDir {
 
 fn imported(files: &Files) -> ModelRecord {
     let (source, models) = (folder_of(files), tempfile::tempdir().unwrap());
-    let puller = Puller {
-        models: models.path().to_owned(),
-        engine: None,
-        served: pomona_node::pull::Served::default(),
-    };
+    let puller = Puller { models: models.path().to_owned(), ..Puller::default() };
     let record = puller.import(&MODEL.parse().unwrap(), source.path(), &mut |_| {});
     let config = fs::read(source.path().join("config.json")).unwrap();
     assert_eq!(config, files["config.json"], "the source is only read");

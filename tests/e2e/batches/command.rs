@@ -103,3 +103,33 @@ fn detached_jobs(machine: &Machine, folder: &Path) {
     assert_eq!(lines.len(), 500);
     assert!(lines.iter().any(|line| line["error"]["code"] == "batch_cancelled"));
 }
+
+#[test]
+fn a_job_is_tried_on_its_first_rows_and_its_failed_rows_are_repaired() {
+    let machine = start(Machine::empty());
+    let folder = tempfile::tempdir().unwrap();
+    let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
+    let run = |file: &str, more: &[&str]| {
+        let arguments =
+            ["run", file, "-m", MODEL, "--max-tokens", "2", "--temperature", "0", "--prompt", "Rate {text}"];
+        let (code, out, errors) = batch(&machine, folder.path(), &[&arguments, more].concat());
+        (code, out + &errors)
+    };
+    let too_long = "a b ".repeat(50_000);
+    fs::write(folder.path().join("rows.csv"), format!("text\nfirst\n{too_long}\nlast\n")).unwrap();
+
+    assert_eq!(run("rows.csv", &["--limit", "1", "--out", "trial.csv"]).0, 0);
+    assert_eq!(run("rows.csv", &[]).0, 3);
+    let answers = read("rows.answers.csv").replace(&too_long, "shortened");
+    assert!(answers.starts_with(&read("trial.csv")) && read("trial.csv").lines().count() == 2, "{answers}");
+
+    fs::write(folder.path().join("rows.answers.csv"), &answers).unwrap();
+    let (code, said) = run("rows.answers.csv", &["--failed"]);
+    assert!(code == 0 && said.contains("has 1 row") && said.contains("Wrote 3 rows"), "{said}");
+    let merged = read("rows.answers-2.csv");
+    let are_kept: Vec<bool> = merged.lines().zip(answers.lines()).map(|(new, old)| new == old).collect();
+    assert_eq!((are_kept, read("rows.answers.csv")), (vec![true, true, false, true], answers));
+
+    let (code, said) = run("rows.answers-2.csv", &["--failed"]);
+    assert!(code == 0 && said.contains("nothing is run"), "{said}");
+}

@@ -45,7 +45,7 @@ impl Document {
                 row.sort_by_key(|(column, _)| position(column));
                 out.write_record(row.iter().map(|(_, cell)| match cell {
                     Cell::Text(text) => inert(text),
-                    Cell::Empty | Cell::Number(_) => cell.as_str().to_owned(),
+                    Cell::Empty | Cell::Number(_) | Cell::Exact(_) => cell.as_str().to_owned(),
                 }))?;
             }
         }

@@ -1,13 +1,17 @@
 //! Inspects a server before it is adopted.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, anyhow, bail};
 use pomona_common::ModelName;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_node::adopted::capacity::{self, Capacity};
 use pomona_node::adopted::fill::{self, FillSupport};
-use pomona_node::adopted::{local_address, ollama, servers};
+use pomona_node::adopted::servers::{self, STARTED_MODEL};
+use pomona_node::adopted::{local_address, ollama};
+
+use crate::terminal::tables;
 
 /// Assumed where neither the server nor the operator says.
 const DEFAULT_CONTEXT: u32 = 32_768;
@@ -57,7 +61,10 @@ pub(super) async fn inspect(
                 continue;
             }
         };
-        let model = select(&url, &listed, model)?;
+        let model = select(&url, &listed, model, has_adapter(port))?;
+        if model == STARTED_MODEL && name.is_none() {
+            bail!("{url} has no name for the model that it was started with: give one with --name");
+        }
         let text = name.map_or_else(|| ollama::cluster_name(&model), str::to_owned);
         let name: ModelName = text.parse().with_context(|| {
             format!("`{text}` is not a valid model name in the cluster: give another with --name")
@@ -84,7 +91,28 @@ pub(super) async fn inspect(
     Err(error).with_context(|| format!("{url} does not answer as a server of OpenAI's API{hint}"))
 }
 
-fn select(url: &str, listed: &[String], wanted: Option<&str>) -> anyhow::Result<String> {
+/// Whether the server on a port is mlx_lm.server with an adapter. Only its command line tells.
+pub(super) fn has_adapter(port: u16) -> bool {
+    let command_line =
+        |pid: u32| Command::new("ps").args(["-ww", "-o", "args=", "-p", &pid.to_string()]).output().ok();
+    let shown = pomona_node::listener(port).and_then(command_line);
+    shown.is_some_and(|shown| names_adapter(&String::from_utf8_lossy(&shown.stdout)))
+}
+
+/// Python's options may be abbreviated.
+fn names_adapter(command_line: &str) -> bool {
+    command_line.contains("mlx_lm") && command_line.split_whitespace().any(|word| word.starts_with("--ada"))
+}
+
+fn select(url: &str, listed: &[String], wanted: Option<&str>, has_adapter: bool) -> anyhow::Result<String> {
+    match wanted {
+        Some(STARTED_MODEL) => return Ok(STARTED_MODEL.to_owned()),
+        None if has_adapter => return Ok(STARTED_MODEL.to_owned()),
+        Some(wanted) if has_adapter => tables::inform(&format!(
+            "warning: {url} answers for `{wanted}` without its adapter: `--model {STARTED_MODEL}` is the fine-tune"
+        )),
+        Some(_) | None => {}
+    }
     let all = listed.join(", ");
     let untagged = listed.iter().map(|name| name.trim_end_matches(":latest"));
     match (wanted, listed) {
@@ -139,6 +167,23 @@ mod tests {
         assert_eq!(candidates("127.0.0.1:4242"), both);
         assert_eq!(candidates("http://127.0.0.1:4242/"), both);
         assert_eq!(candidates("http://127.0.0.1:4242/v1/"), both[..1]);
+    }
+
+    #[test]
+    fn a_servers_adapter_is_adopted_unless_another_model_is_named() {
+        assert!(names_adapter("python3 -m mlx_lm server --model base --adapter-path=adapters"));
+        assert!(!names_adapter("python3 /bin/mlx_lm.server --model adapters/base"));
+        assert!(!names_adapter("other-server --adapter x"));
+
+        let listed = ["base".to_owned()];
+        for (wanted, has_adapter, expected) in [
+            (None, true, STARTED_MODEL),
+            (None, false, "base"),
+            (Some("base"), true, "base"),
+            (Some(STARTED_MODEL), false, STARTED_MODEL),
+        ] {
+            assert_eq!(select("url", &listed, wanted, has_adapter).unwrap(), expected);
+        }
     }
 
     #[test]

@@ -133,13 +133,32 @@ impl<R: BufRead> Results<R> {
         let mut written = Written::default();
         for line in lines {
             let row: Row = serde_json::from_str(&line?).context(UNREADABLE)?;
+            if let Some(error) = &row.kept_error {
+                written.count(
+                    &format!("line {}", row.line),
+                    Some(error.trim()).filter(|error| !error.is_empty()),
+                );
+                match &mut sink {
+                    Sink::Csv(writer) => writer.write_record(&row.cells)?,
+                    Sink::Jsonl(out) => writeln!(out, "{}", row.cells.concat())?,
+                }
+                continue;
+            }
             let answer = self.answer(&row, &layout)?;
             written.empty += u64::from(row.is_skipped);
             written.count(&format!("line {}", row.line), answer.error.as_deref());
             written.cut += u64::from(answer.is_cut && answer.error.is_none());
             match &mut sink {
                 Sink::Csv(writer) => {
-                    writer.write_record(row.cells.into_iter().chain(answer.cells(properties)))?
+                    let (mut cells, added) = (row.cells, answer.cells(properties));
+                    let first = layout
+                        .csv
+                        .as_ref()
+                        .and_then(|csv| csv.answer_column)
+                        .unwrap_or(usize::MAX)
+                        .min(cells.len());
+                    cells.splice(first..cells.len().min(first + added.len()), added);
+                    writer.write_record(cells)?
                 }
                 Sink::Jsonl(out) => writeln!(out, "{}", answer.appended_to(&row.cells.concat())?)?,
             }
@@ -170,17 +189,21 @@ fn begin_csv<'a>(
         write!(out, "sep={}{line_end}", char::from(layout.delimiter))?;
     }
     let mut header = layout.header.clone();
-    let added = properties.iter().map(String::as_str).chain(properties.is_empty().then_some("answer"));
-    for name in added.chain(["error"]) {
-        let name = unused_name(&as_text(name), |name| {
-            header.iter().any(|used| used.trim().eq_ignore_ascii_case(name))
-        });
+    for name in added_columns(properties).into_iter().filter(|_| layout.answer_column.is_none()) {
+        let name =
+            unused_name(&name, |name| header.iter().any(|used| used.trim().eq_ignore_ascii_case(name)));
         header.push(name);
     }
     let mut builder = csv::WriterBuilder::new();
     let mut writer = builder.delimiter(layout.delimiter).terminator(terminator).from_writer(out);
     writer.write_record(header)?;
     Ok(writer)
+}
+
+/// The columns that a run adds to a CSV file, before they are numbered.
+pub(super) fn added_columns(properties: &[String]) -> Vec<String> {
+    let answers = properties.iter().map(String::as_str).chain(properties.is_empty().then_some("answer"));
+    answers.chain(["error"]).map(|name| as_text(name).into_owned()).collect()
 }
 
 fn unused_name(name: &str, is_used: impl Fn(&str) -> bool) -> String {

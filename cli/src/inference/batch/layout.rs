@@ -21,6 +21,9 @@ pub(super) struct CsvLayout {
     pub(super) has_sep_line: bool,
     pub(super) has_bom: bool,
     pub(super) has_crlf: bool,
+    /// The first of the columns with an earlier run's answer, which the new one replaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) answer_column: Option<usize>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,11 +35,14 @@ pub(super) struct Row {
     /// All of the prompt's columns are empty, so the row has no request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_skipped: bool,
+    /// Set if the row keeps an earlier run's answer, and so is skipped too: that run's error, which is usually empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) kept_error: Option<String>,
 }
 
 impl Row {
     pub(super) fn new(line: u64, cells: Vec<String>) -> Self {
-        Self { line, cells, is_skipped: false }
+        Self { line, cells, is_skipped: false, kept_error: None }
     }
 
     pub(super) fn custom_id(&self) -> String {

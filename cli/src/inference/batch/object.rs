@@ -64,6 +64,16 @@ impl<'a> Object<'a> {
         }
     }
 
+    /// The object's text without some of its members.
+    pub(super) fn without(&self, members: std::ops::Range<usize>) -> String {
+        let all = self.names.iter().zip(&self.values).enumerate();
+        let kept = all.filter(|(index, _)| !members.contains(index));
+        let kept: Vec<String> = kept
+            .map(|(_, (name, value))| format!("{}:{}", Value::from(name.as_str()), value.concat()))
+            .collect();
+        format!("{{{}}}", kept.join(","))
+    }
+
     /// Whether a member's value is an object or a list.
     pub(super) fn is_nested(&self, index: usize) -> bool {
         matches!(self.values[index].first(), Some(&("{" | "[")))

@@ -13,8 +13,10 @@ use pomona_report::document::printable;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use super::answers::added_columns;
 use super::layout::{CsvLayout, Layout, Row};
 use super::object::Object;
+use super::selection::{self, Selection};
 use super::source::Source;
 use super::table::Header;
 use super::template::Template;
@@ -35,6 +37,7 @@ pub(super) struct Prompt {
     pub(super) temperature: Option<f64>,
     pub(super) effort: Option<Effort>,
     pub(super) schema: Option<Value>,
+    pub(super) selection: Selection,
 }
 
 impl Prompt {
@@ -92,6 +95,7 @@ pub(super) fn parse_schema(bytes: &[u8]) -> anyhow::Result<Value> {
 pub(super) struct Converted {
     /// `None` for JSONL.
     header_line: Option<u64>,
+    pub(super) requests: u64,
     /// Rows without a request.
     skipped: u64,
     first_skipped_line: Option<u64>,
@@ -146,9 +150,10 @@ pub(super) fn from_rows<W: Write>(
         conversion.read_csv(source)?;
     }
     ensure!(
-        conversion.requests.count > 0,
+        conversion.requests.count > 0 || (prompt.selection.only_failed && conversion.converted.skipped == 0),
         "the prompt's columns are empty in every row, so there is nothing to ask: name another column in --prompt"
     );
+    conversion.converted.requests = conversion.requests.count;
     conversion.requests.finish()?;
     conversion.rows.finish()?;
     Ok(conversion.converted)
@@ -183,8 +188,14 @@ impl<W: Write> Conversion<'_, W> {
                 let value = index.map(|index| object.text(index)).transpose();
                 values.push(value.with_context(at_line)?.unwrap_or_default());
             }
+            let earlier = prompt.selection.only_failed.then(|| selection::split_answer(&object));
+            let earlier = earlier.transpose().with_context(at_line)?;
             first_names.get_or_insert(object.names);
-            self.add(Row::new(line, vec![text]), &values)?;
+            match earlier {
+                Some((_, error)) if self.keeps(&error) => self.keep(Row::new(line, vec![text]), error)?,
+                Some((unanswered, _)) => self.add(Row::new(line, vec![unanswered]), &values)?,
+                None => self.add(Row::new(line, vec![text]), &values)?,
+            }
         }
         prompt.template.require(&found, &first_names.unwrap_or_default())?;
         Ok(())
@@ -198,7 +209,12 @@ impl<W: Write> Conversion<'_, W> {
             bound => bound?,
         };
         self.converted.header_line = Some(header.row.line);
+        let added = added_columns(&prompt.layout(None).properties.unwrap_or_default());
+        let answer_column =
+            prompt.selection.only_failed.then(|| selection::answer_columns(&header.row.cells, &added));
+        let answer_column = answer_column.transpose()?;
         self.rows.append(&prompt.layout(Some(CsvLayout {
+            answer_column,
             header: header.row.cells.clone(),
             delimiter: header.delimiter,
             has_sep_line: header.has_sep_line,
@@ -206,20 +222,33 @@ impl<W: Write> Conversion<'_, W> {
             has_bom: !source.is_plain_utf8,
             has_crlf: source.has_crlf,
         })))?;
+        let mut has_rows = false;
         self.converted.first_short_line = header.read_rows(source.lines(), |row| {
             let values: Vec<_> = bound.iter().map(|index| row.cells[*index].clone()).collect();
-            self.add(row, &values)
+            has_rows = true;
+            match answer_column.map(|first| row.cells[first + added.len() - 1].clone()) {
+                Some(error) if self.keeps(&error) => self.keep(row, error),
+                _ => self.add(row, &values),
+            }
         })?;
-        ensure!(
-            self.requests.count + self.converted.skipped > 0,
-            "there are no rows below the header on line {}",
-            header.row.line
-        );
+        ensure!(has_rows, "there are no rows below the header on line {}", header.row.line);
         Ok(())
+    }
+
+    /// Whether a row stays as an earlier run left it, with this error.
+    fn keeps(&self, error: &str) -> bool {
+        error.trim().is_empty() || !self.prompt.selection.has_room(self.requests.count)
+    }
+
+    fn keep(&mut self, row: Row, error: String) -> anyhow::Result<()> {
+        self.rows.append(&Row { is_skipped: true, kept_error: Some(error), ..row })
     }
 
     /// `values` has one value for each placeholder.
     fn add(&mut self, mut row: Row, values: &[String]) -> anyhow::Result<()> {
+        if !self.prompt.selection.has_room(self.requests.count) {
+            return Ok(());
+        }
         if let Some(text) = self.prompt.template.fill(values) {
             let request = self.prompt.request(&row, &text);
             self.requests.add_request(row.line, &request.to_string())?;
@@ -233,7 +262,16 @@ impl<W: Write> Conversion<'_, W> {
 }
 
 /// Copies OpenAI's batch lines, and returns their route. The cluster validates them.
-pub(super) fn from_batch_lines(source: &Source, requests: impl Write) -> anyhow::Result<String> {
+pub(super) fn from_batch_lines(
+    source: &Source,
+    selection: Selection,
+    requests: impl Write,
+) -> anyhow::Result<String> {
+    ensure!(
+        !selection.only_failed,
+        "--failed needs the --prompt of the first run, which its answers do not keep. Results of OpenAI's batch lines \
+         lack their requests: run the failed lines of the input instead"
+    );
     if !source.is_jsonl {
         let header = Header::find(source, None)?;
         ensure!(header.is_above_table, "these are not lines of OpenAI's Batch API. {NAME_THE_COLUMN}");
@@ -241,7 +279,9 @@ pub(super) fn from_batch_lines(source: &Source, requests: impl Write) -> anyhow:
     }
     let (mut requests, mut route) = (JobFile::new(requests), None);
     let mut lines = source.lines();
-    while let Some(text) = lines.next_filled()? {
+    while selection.has_room(requests.count)
+        && let Some(text) = lines.next_filled()?
+    {
         if route.is_none() {
             route = Some(route_of(&text).with_context(|| format!("line {}", lines.number))?);
         }

@@ -15,6 +15,7 @@ fn prompt(template: &str, schema: Option<Value>) -> Prompt {
         temperature: None,
         effort: None,
         schema,
+        selection: Selection::default(),
     }
 }
 
@@ -169,7 +170,10 @@ fn other_forms_of_lines_are_named_with_the_form_that_is_needed() {
         ),
     ] {
         let source = Source::of(file.as_bytes(), UTF_8).unwrap();
-        let error = format!("{:#}", requests::from_batch_lines(&source, io::sink()).unwrap_err());
+        let error = format!(
+            "{:#}",
+            requests::from_batch_lines(&source, Selection::default(), io::sink()).unwrap_err()
+        );
         assert!(words.iter().all(|words| error.contains(words)) && !error.contains("Summarise"), "{error}");
     }
     let error = convert(b"Why do apples fall?\nWhy?\n", &prompt("{question}", None)).unwrap_err().to_string();
@@ -335,7 +339,11 @@ fn batch_lines_pass_through_and_their_results_merge_in_order() {
     let [a, b, c] = ["a", "b", "c"].map(line);
     let copy = |file: &str| {
         let mut copy = Vec::new();
-        let route = requests::from_batch_lines(&Source::of(file.as_bytes(), UTF_8)?, &mut copy)?;
+        let route = requests::from_batch_lines(
+            &Source::of(file.as_bytes(), UTF_8)?,
+            Selection::default(),
+            &mut copy,
+        )?;
         anyhow::Ok((route, String::from_utf8(copy)?))
     };
     let file = format!("{a}\n{b}{c}");
@@ -369,5 +377,80 @@ fn the_summary_names_the_file_or_standard_output() {
             summary("completed", &written, Path::new(out)),
             format!("Wrote 3 rows to {target}. Job completed.")
         );
+    }
+}
+
+fn selecting(template: &str, schema: Option<Value>, limit: Option<u64>, only_failed: bool) -> Prompt {
+    Prompt { selection: Selection { limit, only_failed }, ..prompt(template, schema) }
+}
+
+#[test]
+fn a_limit_takes_the_first_rows_that_have_text() {
+    let trial = selecting("{text}", None, Some(2), false);
+    let (out, _) = answered(b"id,text\n1,a\n2,\n3,b\n4,c\n5,\n", &trial);
+    assert_eq!(out, "id,text,answer,error\n1,a,a,\n2,,,\n3,b,b,\n");
+
+    let line = r#"{"custom_id":"1","url":"/v1/chat/completions","body":{}}"#;
+    let (source, mut requests) =
+        (Source::of(format!("{line}\n").repeat(3).as_bytes(), UTF_8).unwrap(), Vec::new());
+    requests::from_batch_lines(&source, trial.selection, &mut requests).unwrap();
+    assert_eq!(requests.lines().count(), 2);
+}
+
+#[test]
+fn only_failed_rows_are_asked_again_and_merged_in_their_places() {
+    let mood = || Some(json!({ "properties": { "mood": {} } }));
+    for (answers, schema, limit, merged, requests, errors) in [
+        (
+            "text,answer,error\na,'=kept,\nb,,too long\n\"c\nd\",,cancelled\n",
+            None,
+            None,
+            "text,answer,error\na,'=kept,\nb,b,\n\"c\nd\",\"c\nd\",\n",
+            2,
+            0,
+        ),
+        ("text,answer,error\nb,,x\nc,,y\n", None, Some(1), "text,answer,error\nb,b,\nc,,y\n", 1, 1),
+        (
+            "text;error;answer;error_2;note\na;own;kept;;1\nfail;;;x;2\n",
+            None,
+            None,
+            "text;error;answer;error_2;note\na;own;kept;;1\nfail;;;too long;2\n",
+            1,
+            1,
+        ),
+        (
+            "text,mood,error\na,glad,\n\"{\"\"mood\"\":1}\",,x\n",
+            mood(),
+            None,
+            "text,mood,error\na,glad,\n\"{\"\"mood\"\":1}\",1,\n",
+            1,
+            0,
+        ),
+        (
+            "{\"text\": \"a\", \"answer\": \"kept\", \"error\": NaN}\n{\"n\":1.10,\"text\":\"b\",\"answer\":null,\"error\":\"x\"}\n",
+            None,
+            None,
+            "{\"text\": \"a\", \"answer\": \"kept\", \"error\": NaN}\n{\"n\":1.10,\"text\":\"b\",\"answer\":\"b\",\"error\":null}\n",
+            1,
+            0,
+        ),
+        ("text,answer,error\na,kept,\n", None, None, "text,answer,error\na,kept,\n", 0, 0),
+    ] {
+        let again = selecting("{text}", schema, limit, true);
+        let sent = convert(answers.as_bytes(), &again).unwrap().0;
+        let (out, written) = answered(answers.as_bytes(), &again);
+        assert_eq!(
+            (out.as_str(), sent.matches("custom_id").count(), written.errors),
+            (merged, requests, errors)
+        );
+    }
+    assert_eq!(selection::input_name("a.b.answers-2.csv"), "a.b.csv");
+}
+
+#[test]
+fn a_file_without_answers_has_no_failed_rows() {
+    for file in ["text,error\na,disk full\n", "text,mood,error\na,,x\n", "{\"text\":\"a\",\"error\":\"x\"}"] {
+        let refusal = convert(file.as_bytes(), &selecting("{text}", None, None, true)).unwrap_err();
+        assert!(format!("{refusal:#}").contains("--failed takes a file of answers"), "{refusal:#}");
     }
 }

@@ -46,11 +46,7 @@ impl Cluster {
         let [state, source, readings, file, log] =
             ["state", "model", "readings.json", "pomona.toml", "log"].map(|name| folder.join(name));
         model::write(&source)?;
-        let puller = Puller {
-            models: StateFolder::new(&state).models(),
-            engine: None,
-            served: pomona_node::pull::Served::default(),
-        };
+        let puller = Puller { models: StateFolder::new(&state).models(), ..Puller::default() };
         puller.import(&answers::MODEL.parse()?, &source, &mut |_| {})?;
         fs::write(&readings, READINGS)?;
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::Context;
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::{ModelName, ModelRecord};
-use pomona_node::pull::{Puller, Served};
+use pomona_node::pull::Puller;
 
 use crate::client::admin;
 use crate::host::installation::Installation;
@@ -133,6 +133,6 @@ fn loaded_models(config: &Config) -> BTreeSet<ModelName> {
 fn store_tiny_model(models: &Path) -> anyhow::Result<ModelRecord> {
     let source = models.with_file_name(TINY_MODEL);
     selftest::model::write(&source)?;
-    let puller = Puller { models: models.to_owned(), engine: None, served: Served::default() };
+    let puller = Puller { models: models.to_owned(), ..Puller::default() };
     Ok(puller.import(&TINY_MODEL.parse()?, &source, &mut |_| {})?)
 }

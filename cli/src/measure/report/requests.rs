@@ -4,10 +4,12 @@ use anyhow::{Context, bail, ensure};
 use chrono::{DateTime, Days, Local, NaiveDate, NaiveTime, TimeZone};
 use pomona_admin::usage;
 use pomona_cluster_config::Config;
+use pomona_common::{Effort, SamplingDefaults};
 use pomona_ledger::{FoundRequests, Month, PastRequest, RequestQuery};
 use pomona_report::document::{
     Cell, Document, INCOMPLETE, Row, Table, count, grouped, number, printable, text,
 };
+use serde_json::Value;
 
 use crate::arguments::{Format, Report};
 use crate::client::admin;
@@ -32,7 +34,7 @@ pub(super) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
     for why in &found.incomplete {
         tables::inform(&format!("warning: records may be missing: {}", printable(why)));
     }
-    if let Some(id) = query.request.filter(|_| found.requests.is_empty()) {
+    if let Some(id) = query.request.as_ref().filter(|_| found.requests.is_empty()) {
         bail!("the ledger has no request {id}: a request is recorded when it ends, unless it was invalid");
     }
     if found.left_out > 0 {
@@ -41,7 +43,11 @@ pub(super) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
             "warning: {earlier} earlier requests are left out: narrow the search with --until or --key"
         ));
     }
-    documents::write(document(&found), &report.output, json, Format::Text)
+    let mut document = document(&found);
+    if query.request.is_some() {
+        document.tables.insert(1, Table::new("sampling", found.requests.iter().filter_map(sampling_row)));
+    }
+    documents::write(document, &report.output, json, Format::Text)
 }
 
 /// Without a time or an id, the search covers the present month.
@@ -143,7 +149,21 @@ fn row(request: &PastRequest) -> Row {
         ("output_tokens", count(request.completion_tokens)),
         ("joules", number(request.joules, 1)),
         ("outcome", text(outcome(request))),
+        ("fingerprint", optional(&request.fingerprint)),
+        ("finish_reason", text(request.finish_reasons.join(", "))),
     ]
+}
+
+/// The fields with which a request gets the same answer again.
+fn sampling_row(request: &PastRequest) -> Option<Row> {
+    let sampling = request.sampling.as_ref()?;
+    let cell = |field: &str| match sampling.get(field) {
+        Some(Value::Number(value)) => Cell::Exact(value.to_string()),
+        Some(Value::String(word)) => text(word),
+        _ => Cell::Empty,
+    };
+    let fields = ["seed"].into_iter().chain(SamplingDefaults::FIELDS).chain(["max_tokens", Effort::FIELD]);
+    Some(fields.map(|field| (field, cell(field))).collect())
 }
 
 /// In the dashboard's words.

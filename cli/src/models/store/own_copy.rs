@@ -44,7 +44,8 @@ pub(super) fn pull(
     let text = &arguments.source;
     let is_renamed = arguments.name.as_ref().is_some_and(|name| name != text);
     // With --name, a file of that name is imported.
-    let is_import = arguments.name.is_some() && std::path::Path::new(text).exists();
+    let is_import =
+        arguments.name.is_some() && (arguments.adapter.is_some() || std::path::Path::new(text).exists());
     let (Ok(model), Ok(_)) = (text.parse::<ModelName>(), machine.node_id()) else {
         return Ok(false);
     };

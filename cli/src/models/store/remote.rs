@@ -8,11 +8,12 @@ use pomona_common::{MachineRole, ModelName, ModelRecord};
 use pomona_node::pull::HubSource;
 use serde_json::{Value, json};
 
-use super::{CATALOGUE_TIMEOUT, Source, hub};
+use super::{CATALOGUE_TIMEOUT, Source, hub, taken_name};
 use crate::arguments::PullArguments;
 use crate::client::admin;
 use crate::client::pulls::follow_pull;
 use crate::host::wait::try_wait_until;
+use crate::models::losses::Consent;
 use crate::terminal::progress::Progress;
 use crate::terminal::pull_bars::{PullBars, describe};
 use crate::terminal::tables;
@@ -20,10 +21,11 @@ use crate::terminal::tables;
 pub(super) fn pull(
     config: &Config,
     arguments: &PullArguments,
+    consent: Consent,
     json: bool,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    let source = Source::of(&arguments.source)?;
+    let source = Source::of_pull(config, arguments)?;
     let is_pool = |role: &MachineRole| arguments.pools.contains(&role.to_string());
     let copy = PullRequest {
         model: source.name(&arguments.source, arguments.name.as_deref())?,
@@ -33,7 +35,9 @@ pub(super) fn pull(
         pools: MachineRole::ALL.into_iter().filter(is_pool).collect(),
         dry_run: false,
     };
-    let is_from_hub = matches!(source, Source::Hub(_));
+    taken_name::confirm_name(config, &copy.model, consent)?;
+    // Only this machine adds an adapter.
+    let is_from_hub = matches!(source, Source::Hub(_)) && arguments.adapter.is_none();
     let request = if is_from_hub && arguments.source.contains('/') {
         with_download(config, &copy, &arguments.source)
     } else {
@@ -43,7 +47,7 @@ pub(super) fn pull(
     let copy_from_here = || {
         // An import may take minutes, and a misspelt node must leave nothing behind.
         admin::call(config, &api::PULL, [], &PullRequest { dry_run: true, ..copy.clone() })?;
-        wait_for_catalogue(config, &source.store(config, &copy.model, progress)?)?;
+        wait_for_catalogue(config, &source.store(config, &copy.model, (arguments, consent), progress)?)?;
         admin::call(config, &api::PULL, [], &copy)
     };
     let (pull, is_from_here) = match is_from_hub.then(|| admin::call(config, &api::PULL, [], &request)) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use pomona_admin::losses::{Loss, LossKind, NameChange};
 use pomona_admin::models::{self as api, Copies, RemovalScope};
 use pomona_admin::{ErrorCode, misspelling_of};
 use pomona_cluster_config::Config;
@@ -10,14 +11,13 @@ use pomona_common::ModelName;
 use pomona_node::pull::{self, HubSource};
 use pomona_node::store::is_stored;
 
-use super::last_copy::{self, Scope};
 use super::{CATALOGUE_TIMEOUT, default_name, folder, hub};
 use crate::arguments::RemoveArguments;
 use crate::client::admin;
 use crate::host::machine::Machine;
 use crate::host::wait::try_wait_until;
-use crate::models::client_names::warn_of_removal;
-use crate::terminal::{format, prompt, tables};
+use crate::models::losses::{self, Consent};
+use crate::terminal::{format, tables};
 
 /// Nodes scan their store every two seconds; until then the cluster counts a deleted copy.
 const RESCAN_TIME: Duration = Duration::from_secs(2);
@@ -36,10 +36,39 @@ pub(super) fn stored_name(text: &str, is_partial: bool) -> anyhow::Result<ModelN
 
 pub(crate) fn remove(config: &Config, arguments: &RemoveArguments, json: bool) -> anyhow::Result<()> {
     let name = stored_name(&arguments.name, arguments.partial)?;
-    if !arguments.yes && !arguments.partial && prompt::can_ask(json) {
-        let scope = Scope { all: arguments.all, nodes: &arguments.nodes };
-        last_copy::confirm(config, std::slice::from_ref(&name), scope)?;
+    if !arguments.partial {
+        let lost = lost_with(config, &name, arguments.all, &arguments.nodes);
+        Consent::of(arguments.yes, json).require(&lost)?;
     }
+    remove_confirmed(config, name, arguments, json)
+}
+
+/// What is lost if a model is removed from `all` nodes, from these `nodes`, or else from this machine.
+pub(super) fn lost_with(config: &Config, model: &ModelName, all: bool, nodes: &[String]) -> Vec<Loss> {
+    let is_local = !all && nodes.is_empty();
+    let has_own_copy = is_local && is_stored(&folder(config), model);
+    let own_node = Machine::of(config).node_id().ok().filter(|_| is_local);
+    let scope = if all {
+        RemovalScope::All
+    } else {
+        RemovalScope::Nodes(nodes.iter().cloned().chain(own_node).collect())
+    };
+    losses::list(config, &NameChange::Remove { model: model.clone(), scope, has_own_copy }).unwrap_or_else(
+        || {
+            let text = format!("This may delete the last copy of {model}: the cluster cannot be asked.");
+            // Without any coordinator, a removal from nodes fails by itself.
+            let may_delete = has_own_copy || (!is_local && admin::status(config).is_ok());
+            Vec::from_iter(may_delete.then(|| Loss::new(LossKind::Copies, text)))
+        },
+    )
+}
+
+pub(super) fn remove_confirmed(
+    config: &Config,
+    name: ModelName,
+    arguments: &RemoveArguments,
+    json: bool,
+) -> anyhow::Result<()> {
     if arguments.all {
         remove_in_cluster(config, &name, &RemovalScope::All, json)
     } else if !arguments.nodes.is_empty() {
@@ -73,9 +102,6 @@ fn remove_in_cluster(
         });
         tables::say(&remaining(&removal.remaining, !removal.removed.is_empty()));
     }
-    if !removal.remaining.in_catalogue && !removal.removed.is_empty() {
-        warn_of_removal(config, name);
-    }
     let failures = removal.failed.iter().map(|one| format!("{}: {}", one.node, one.reason));
     let failures = failures.collect::<Vec<_>>().join("; ");
     ensure!(failures.is_empty(), "{name} is not removed from {failures}. Repeat the command");
@@ -104,9 +130,6 @@ fn remove_here(config: &Config, name: &ModelName) -> anyhow::Result<()> {
                 copies.in_catalogue = admin::call(config, &api::REMOVE, [name], &()).is_err();
             }
             tables::say(&remaining(&copies, true));
-            if !copies.in_catalogue {
-                warn_of_removal(config, name);
-            }
         }
         Err(error) => {
             tables::inform(&format!(
@@ -160,7 +183,6 @@ fn remove_absent(config: &Config, name: &ModelName) -> anyhow::Result<()> {
     }
     admin::call(config, &api::REMOVE, [name], &())?;
     tables::say(&format!("{name} is removed from the catalogue. No weights were deleted."));
-    warn_of_removal(config, name);
     Ok(())
 }
 

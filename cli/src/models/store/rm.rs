@@ -11,12 +11,12 @@ use pomona_node::pull;
 use serde::Serialize;
 
 use super::folder;
-use super::last_copy::{self, Scope};
-use super::remove::{remove, stored_name};
+use super::remove::{lost_with, remove_confirmed, stored_name};
 use crate::arguments::{RemoveArguments, Rm};
 use crate::client::admin;
+use crate::models::losses::Consent;
 use crate::models::untagged;
-use crate::terminal::{prompt, tables};
+use crate::terminal::tables;
 
 #[derive(Debug, Serialize)]
 struct Removed {
@@ -27,9 +27,8 @@ struct Removed {
 
 pub(crate) fn rm(config: &Config, options: &Rm, json: bool) -> anyhow::Result<()> {
     let models = checked_names(config, options)?;
-    if !options.yes && prompt::can_ask(json) {
-        last_copy::confirm(config, &models, Scope { all: options.all, nodes: &options.nodes })?;
-    }
+    let lost = models.iter().flat_map(|model| lost_with(config, model, options.all, &options.nodes));
+    Consent::of(options.yes, json).require(&lost.collect::<Vec<_>>())?;
     let mut removed = Vec::new();
     for model in models {
         let arguments = RemoveArguments {
@@ -39,7 +38,7 @@ pub(crate) fn rm(config: &Config, options: &Rm, json: bool) -> anyhow::Result<()
             all: options.all,
             yes: true,
         };
-        tables::aside(json, || remove(config, &arguments, false))?;
+        tables::aside(json, || remove_confirmed(config, model.clone(), &arguments, false))?;
         if json {
             let remaining = copies(config, &model);
             removed.push(Removed { model, remaining });

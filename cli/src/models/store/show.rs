@@ -1,6 +1,6 @@
 //! `model show`: one model's facts, from the cluster or else from this machine's store.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use pomona_admin::models as api;
@@ -23,6 +23,7 @@ struct ModelFacts {
     /// `None` for adopted models, and if neither this store nor the endpoint tells.
     vision: Option<bool>,
     usable_context: Option<u32>,
+    fingerprint: Option<String>,
     /// `None` if no coordinator tells.
     stored_on: Option<Vec<String>>,
     loaded_on: Vec<String>,
@@ -51,6 +52,10 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
             entry.ok()??.vision
         }),
         usable_context: status.model(record.name.as_str()).and_then(|model| model.usable_context),
+        fingerprint: status
+            .model(record.name.as_str())
+            .and_then(|model| model.fingerprint.clone())
+            .or_else(|| pomona_node::store::fingerprint(&own_copy(&folder(config), record)?, record)),
         stored_on: admin::call(config, &api::COPIES, [&record.name], &()).ok().map(|copies| copies.nodes),
         loaded_on: loaded.map(|node| node.name.clone()).collect(),
     };
@@ -70,6 +75,7 @@ pub(crate) fn show(config: &Config, name: &str, json: bool) -> anyhow::Result<()
         ("usable context", format::or_dash(facts.usable_context.map(tokens))),
         ("KV cache", format!("{} bytes a token", record.kv_bytes_per_token)),
         ("digest", record.digests.weights.clone()),
+        ("fingerprint", format::or_dash(facts.fingerprint.as_ref())),
         ("stored on", format::or_dash(facts.stored_on.as_ref().and_then(joined))),
         ("loaded on", format::or_dash(joined(&facts.loaded_on))),
     ] {
@@ -83,25 +89,29 @@ fn sees(store: &Path, record: &ModelRecord, ask_endpoint: impl FnOnce() -> Optio
     if record.digests.is_adopted() {
         return None;
     }
-    let folder = store.join(record.name.as_folder());
-    match pomona_node::store::recorded(&folder, &record.name) {
-        Some(own) if own.record.digests == record.digests => {
-            Some(matches!(pomona_store::vision_spec(&folder), Ok(Some(_))))
-        }
-        _ => ask_endpoint(),
+    match own_copy(store, record) {
+        Some(folder) => Some(matches!(pomona_store::vision_spec(&folder), Ok(Some(_)))),
+        None => ask_endpoint(),
     }
+}
+
+/// The folder in `store` with this version.
+fn own_copy(store: &Path, record: &ModelRecord) -> Option<PathBuf> {
+    let folder = store.join(record.name.as_folder());
+    let own = pomona_node::store::recorded(&folder, &record.name)?;
+    (own.record.digests == record.digests).then_some(folder)
 }
 
 #[cfg(test)]
 mod tests {
-    use pomona_node::pull::{Puller, Served};
+    use pomona_node::pull::Puller;
 
     use super::*;
 
     #[test]
     fn the_endpoint_is_asked_only_about_versions_that_are_not_stored_here() {
         let store = tempfile::tempdir().unwrap();
-        let puller = Puller { models: store.path().to_owned(), engine: None, served: Served::default() };
+        let puller = Puller { models: store.path().to_owned(), ..Puller::default() };
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/engine/tests/vision/gemma3_mlx");
         let stored = puller.copy_folder(&"o/m".parse().unwrap(), &fixture, &mut |_| {});
         let mut record = stored.unwrap();

@@ -12,11 +12,7 @@ pub struct KeyModels(Option<BTreeSet<ModelName>>);
 impl KeyModels {
     /// A name in the key's terms also allows the model of the alias with that name. Patterns do not count, or `*`
     /// would widen every key.
-    pub(crate) fn with_aliases(
-        terms: &KeyTerms,
-        aliases: &Aliases,
-        is_model: impl Fn(&ModelName) -> bool,
-    ) -> Self {
+    pub fn with_aliases(terms: &KeyTerms, aliases: &Aliases, is_model: impl Fn(&ModelName) -> bool) -> Self {
         let names = terms.models.iter().filter(|name| !is_model(name));
         let aliased = names.filter_map(|name| aliases.named(name.as_str()));
         let all = || terms.models.iter().chain(aliased).cloned().collect();

@@ -9,12 +9,14 @@ use pomona_common::failure::InvalidCode;
 use pomona_common::policy::class::{Hints, classify};
 use pomona_common::policy::cloud::SPILLED_HEADER;
 use pomona_common::{Class, ClassReason, Failure, ModelRecord, Pools, RequestId, Sampling, Slo};
+use pomona_text::ModelText;
 use tracing::Span;
 use tracing::field::display;
 
 use crate::access::Caller;
 use crate::access::pools::{named_nodes, narrowed};
 use crate::backend::default_model::{find_model_for, redial_if_missing};
+use crate::backend::fingerprint::fingerprint;
 use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::Refusal;
 use crate::pipeline::answer_plan::starter;
@@ -77,8 +79,9 @@ pub(crate) async fn begin<B: Backend>(
     let may_prewarm = prewarm::may_follow(&request, class, headers);
     let prepare = async |request, model: ModelRecord| {
         let (request, resolved) = resolve(&**backend, request, &model, lane, caller, may_prewarm).await?;
-        let sampling = sampling_for(&**backend, &request, &model).await;
-        Ok::<_, Refusal>(Prepared { model, request, resolved, sampling })
+        let (sampling, fingerprint) =
+            sampling_for(&**backend, &request, &model, resolved.text.as_deref()).await;
+        Ok::<_, Refusal>(Prepared { model, request, resolved, sampling, fingerprint })
     };
     let newer = backend.newer_version(&model).map(|listed| prepare(request.clone(), listed));
     let newer =
@@ -99,7 +102,7 @@ pub(crate) async fn begin<B: Backend>(
     };
     let (streams, plans) =
         start.generate(&**backend, reservation.as_ref(), newer).await.inspect_err(note_refusal)?;
-    let asked = start.info(&streams, began, backend.slo(class));
+    let asked = start.info(&**backend, (&streams, &plans), began);
     let unseen_images = start.unseen_images(&streams);
     let Prepared { model, request, resolved, .. } = start.prepared;
     Ok(Running {
@@ -147,17 +150,27 @@ pub(crate) fn is_promised(slo: Slo, caller: &Caller, pools: &Pools) -> bool {
     slo.ttft_ms > 0 && *pools == caller.reach() && !caller.is_line()
 }
 
-/// Sampling for the cluster's engines. Other servers get the client's fields alone, and apply their own defaults.
-async fn sampling_for<B: Backend>(backend: &B, request: &CompletionRequest, model: &ModelRecord) -> Sampling {
-    let mut sampling = if model.digests.is_adopted() {
-        request.sampling.clone()
-    } else {
-        request.sampling_with(&backend.sampling_defaults(model).await)
+/// Sampling for the cluster's engines, and the fingerprint of the version whose defaults it has. Other servers get the
+/// client's fields alone, and apply their own defaults.
+pub(crate) async fn sampling_for<B: Backend>(
+    backend: &B,
+    request: &CompletionRequest,
+    model: &ModelRecord,
+    text: Option<&ModelText>,
+) -> (Sampling, Option<String>) {
+    let (mut sampling, fingerprint) = match text {
+        None => (request.sampling.clone(), None),
+        Some(text) => {
+            let own = backend.own_sampling(model).await;
+            let fingerprint = own.as_ref().map(|own| fingerprint(&model.digests, text.bundle(), own));
+            let defaults = backend.sampling_overrides(&model.name).or(own.unwrap_or_default());
+            (request.sampling_with(&defaults), fingerprint)
+        }
     };
     if fill::is_fill(request) && !request.said.contains_key("temperature") {
         sampling.temperature = sampling.temperature.min(fill::TEMPERATURE);
     }
-    sampling
+    (sampling, fingerprint)
 }
 
 fn reporter<B: Backend>(backend: Arc<B>) -> Box<dyn Fn() -> Vec<Reported> + Send + Sync> {

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response};
-use pomona_common::{AnswerSource, Class, ClassReason, RequestId};
+use pomona_common::{AnswerSource, Class, ClassReason, ModelName, RequestId};
 use tracing::Span;
 use tracing::field::{Empty, display};
 
@@ -16,12 +16,13 @@ pub(crate) struct Labels {
     /// Refused clients need the class too: batch has less room.
     pub(crate) class: Option<(Class, ClassReason)>,
     pub(crate) outcome: PendingOutcome,
-    target: Option<(&'static str, String)>,
+    /// The headers that say what answers.
+    maker: Vec<(&'static str, String)>,
 }
 
 impl Labels {
     pub(crate) const fn new(id: RequestId, outcome: PendingOutcome) -> Self {
-        Self { id, class: None, outcome, target: None }
+        Self { id, class: None, outcome, maker: Vec::new() }
     }
 
     /// At the level of errors, so that a filter keeps it for every line that it lets through.
@@ -38,13 +39,15 @@ impl Labels {
         )
     }
 
-    pub(crate) fn set_source(&mut self, source: &AnswerSource) {
+    pub(crate) fn set_source(&mut self, source: &AnswerSource, model: &ModelName, fingerprint: Option<&str>) {
         let (header, target) = match source {
             AnswerSource::Node(node) => ("x-pomona-node", node.to_string()),
             AnswerSource::Cloud(cloud) => ("x-pomona-cloud", cloud.to_string()),
         };
         Span::current().record("target", display(&target));
-        self.target = Some((header, target));
+        self.maker = vec![(header, target)];
+        self.maker.extend(source.node().map(|_| ("x-pomona-model", model.to_string())));
+        self.maker.extend(fingerprint.map(|fingerprint| ("x-pomona-fingerprint", fingerprint.to_owned())));
     }
 
     pub(crate) fn attach(mut self, mut response: Response<Body>) -> Response<Body> {
@@ -54,7 +57,7 @@ impl Labels {
             headers.push(("x-pomona-class", class.to_string()));
             headers.push(("x-pomona-class-reason", reason.as_str().to_owned()));
         }
-        headers.extend(self.target.take());
+        headers.append(&mut self.maker);
         for (name, value) in headers {
             if let Ok(value) = HeaderValue::from_str(&value) {
                 response.headers_mut().insert(name, value);

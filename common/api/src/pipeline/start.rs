@@ -7,7 +7,7 @@ use std::time::Instant;
 use pomona_common::failure::InvalidCode;
 use pomona_common::{
     AnswerSource, Class, ClassReason, Failure, Hints, ModelRecord, NodeId, Pools, Request, RequestId,
-    Sampling, Seek, Slo, Task, TextRequest, limits,
+    Sampling, Seek, Task, TextRequest, limits,
 };
 use pomona_keys::{Denied, default_answer_lengths, line_reservation};
 use tracing::Span;
@@ -19,10 +19,10 @@ use crate::http::error::Refusal;
 use crate::pipeline::answer_plan::AnswerPlan;
 use crate::pipeline::as_text::{Context, as_text};
 use crate::pipeline::fill;
-use crate::pipeline::random::random;
+use crate::pipeline::random::random_seed;
 use crate::pipeline::resolve::{Resolved, ResolvedPrompt};
 use crate::request::completion::CompletionRequest;
-use crate::telemetry::usage::RequestInfo;
+use crate::telemetry::usage::{RequestInfo, SamplingRecord};
 
 /// A request that is resolved for one version of its model.
 pub(super) struct Prepared {
@@ -31,6 +31,7 @@ pub(super) struct Prepared {
     pub(super) resolved: Resolved,
     /// The request's, with the model's defaults.
     pub(super) sampling: Sampling,
+    pub(super) fingerprint: Option<String>,
 }
 
 /// A resolved request, before its answers are started.
@@ -117,7 +118,7 @@ impl Start<'_> {
 
     fn plan(&self) -> Result<Vec<AnswerPlan>, Failure> {
         let seed =
-            if self.prepared.request.seeded { self.prepared.request.sampling.seed } else { random() as u64 };
+            if self.prepared.request.seeded { self.prepared.request.sampling.seed } else { random_seed() };
         let mut plans = Vec::new();
         for (nth, prompt) in self.prepared.resolved.prompts.iter().enumerate() {
             let text = self.text(nth, prompt)?.map(Arc::new);
@@ -165,7 +166,15 @@ impl Start<'_> {
         }
     }
 
-    pub(super) fn info(&self, streams: &[GenerationStream], began: Instant, slo: Slo) -> RequestInfo {
+    pub(super) fn info(
+        &self,
+        backend: &impl Backend,
+        (streams, plans): (&[GenerationStream], &[AnswerPlan]),
+        began: Instant,
+    ) -> RequestInfo {
+        let Prepared { model, request, resolved, .. } = &self.prepared;
+        let default_effort = || Some(backend.default_effort(&model.name)?.as_str().to_owned());
+        let first = plans.first().filter(|_| resolved.text.is_some());
         RequestInfo {
             request: self.id,
             source: first_source(streams),
@@ -176,8 +185,11 @@ impl Start<'_> {
             began,
             prompt_tokens: self.prepared.resolved.prompts.iter().map(|prompt| prompt.tokens).sum(),
             choices: self.prepared.resolved.prompts.len() as u32 * self.prepared.request.choices,
-            slo,
+            slo: backend.slo(self.class.0),
             line: self.caller.line(),
+            fingerprint: self.prepared.fingerprint.clone(),
+            sampling: first
+                .map(|plan| SamplingRecord::of(&plan.work, request.effort.clone().or_else(default_effort))),
         }
     }
 

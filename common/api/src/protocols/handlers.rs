@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
-use pomona_common::{Class, Failure, RequestId};
+use pomona_common::failure::InvalidCode;
+use pomona_common::{Class, Failure, ModelRecord, RequestId};
 use serde_json::{Value, json};
 use tracing::Instrument;
 
@@ -13,10 +14,11 @@ use crate::access::response_store::CallerStore;
 use crate::backend::default_model::{find_model_for, redial_if_missing};
 use crate::backend::{Backend, caller_id};
 use crate::http::error::{self, Dialect, ErrorReply, Refusal};
-use crate::pipeline::admission::begin;
+use crate::pipeline::admission::{begin, sampling_for};
+use crate::pipeline::fill;
 use crate::pipeline::labels::Labels;
 use crate::pipeline::random::random;
-use crate::pipeline::resolve::resolve;
+use crate::pipeline::resolve::{Resolved, resolve};
 use crate::pipeline::respond::{Format, respond};
 use crate::pipeline::running::with_unseen_images;
 use crate::protocols::adopted_embeddings::{self, EmbeddingsFormat};
@@ -26,6 +28,7 @@ use crate::protocols::{infill, ollama, responses};
 use crate::request::body::RequestBody;
 use crate::request::client;
 use crate::request::completion::{CompletionRequest, Endpoint, Protocol};
+use crate::request::lanes::LANES;
 use crate::telemetry::outcome::PendingOutcome;
 
 /// Answers a request for completions.
@@ -36,6 +39,9 @@ pub(crate) async fn complete<B: Backend>(
     headers: &HeaderMap,
     body: RequestBody,
 ) -> Response<Body> {
+    if client::wants_prompt(headers) {
+        return Box::pin(show_prompt(backend, endpoint.protocol, caller, headers, body)).await;
+    }
     let outcome = PendingOutcome::new(backend.ingress_stats(), caller);
     let labels = Labels::new(RequestId::from_bits(random()), outcome);
     let span = labels.span(endpoint.protocol.path(), caller);
@@ -74,7 +80,11 @@ async fn complete_request<B: Backend>(
             running.request.format_size = format.accept();
             running.lease.shrink_to(&running.request);
             running.tally.report_to(&labels.outcome);
-            labels.set_source(&running.source);
+            labels.set_source(
+                &running.source,
+                &running.model.name,
+                running.tally.fingerprint(&running.source),
+            );
             respond(running, format, dialect).await
         }
         Err(refusal) => {
@@ -126,17 +136,12 @@ pub(crate) async fn count_tokens<B: Backend>(
     headers: &HeaderMap,
     body: RequestBody,
 ) -> Response<Body> {
+    if client::wants_prompt(headers) {
+        return show_prompt(backend, Protocol::Messages, caller, headers, body).await;
+    }
     let count = async {
-        let lane = (Class::Background, body.len());
-        let (mut request, mut lease) = body.parse(messages::parse).await?;
-        client::use_fallback_model(&**backend, &mut request, headers);
-        lease.shrink_to(&request);
-        redial_if_missing(&**backend, caller, &request.model).await;
-        let (model, _) = find_model_for(&**backend, caller, &request.model)?;
-        caller.may_ask(&model.name)?;
-        let _ticket = backend.access().begin(caller, &model.name)?;
-        let _permit = backend.ingress_stats().permit(Class::Background, caller_id(&**backend, caller))?;
-        let (request, resolved) = resolve(&**backend, request, &model, lane, caller, false).await?;
+        let (_, request, resolved) =
+            only_resolve(&**backend, Protocol::Messages, caller, headers, body).await?;
         let tokens: u32 = resolved.prompts.iter().map(|prompt| prompt.tokens).sum();
         let unseen = request.image_notes - resolved.images();
         Ok(with_unseen_images(json!({ "input_tokens": tokens }), unseen))
@@ -149,4 +154,63 @@ pub(crate) async fn count_tokens<B: Backend>(
         }
         Err(refusal) => ErrorReply::from(&refusal).respond(Dialect::Anthropic),
     }
+}
+
+/// Answers with the text that the model would read, and runs nothing.
+async fn show_prompt<B: Backend>(
+    backend: &Arc<B>,
+    protocol: Protocol,
+    caller: &Caller,
+    headers: &HeaderMap,
+    body: RequestBody,
+) -> Response<Body> {
+    let show = async {
+        let (model, request, resolved) = only_resolve(&**backend, protocol, caller, headers, body).await?;
+        let Some(text) = resolved.text else {
+            let why = format!("`{}` runs on an adopted server, which renders its prompts itself", model.name);
+            return Err(Failure::invalid(client::SHOW_PROMPT_HEADER, InvalidCode::Unsupported, why).into());
+        };
+        let (_, fingerprint) = sampling_for(&**backend, &request, &model, Some(&text)).await;
+        let lane = (Class::Background, resolved.prompts.iter().map(|prompt| 4 * prompt.ids.len()).sum());
+        let render = move || -> Value {
+            let prompts = resolved.prompts.iter();
+            prompts
+                .map(|prompt| json!({ "text": text.text_of(&prompt.ids), "tokens": prompt.tokens }))
+                .collect()
+        };
+        let prompts = LANES.run(lane, render).await?;
+        Ok::<_, Refusal>(
+            json!({ "model": model.name, "system_fingerprint": fingerprint, "prompts": prompts }),
+        )
+    };
+    match show.await {
+        Ok(body) => error::json_response(StatusCode::OK, &body),
+        Err(refusal) => ErrorReply::from(&refusal).respond(protocol.dialect()),
+    }
+}
+
+/// Takes a request as far as its token ids, within the limits of its key.
+async fn only_resolve<B: Backend>(
+    backend: &B,
+    protocol: Protocol,
+    caller: &Caller,
+    headers: &HeaderMap,
+    body: RequestBody,
+) -> Result<(ModelRecord, CompletionRequest, Resolved), Refusal> {
+    let (store, body_bytes) = (backend.access().responses(caller), body.len());
+    let body = body.expanding(protocol == Protocol::Responses);
+    let ((mut request, _), lease) = body.parse(move |body| parse(protocol, body, &store)).await?;
+    let mut lease = lease.fit(&request)?;
+    client::use_fallback_model(backend, &mut request, headers);
+    client::read_omitted_thinking(&mut request, headers);
+    lease.shrink_to(&request);
+    let request = fill::with_model(backend, caller, request).await?;
+    redial_if_missing(backend, caller, &request.model).await;
+    let (model, _) = find_model_for(backend, caller, &request.model)?;
+    caller.may_ask(&model.name)?;
+    let _ticket = backend.access().begin(caller, &model.name)?;
+    let _permit = backend.ingress_stats().permit(Class::Background, caller_id(backend, caller))?;
+    let lane = (Class::Background, body_bytes + request.stored_bytes);
+    let (request, resolved) = resolve(backend, request, &model, lane, caller, false).await?;
+    Ok((model, request, resolved))
 }

@@ -13,6 +13,9 @@ use crate::request::reasoning::{NO_EFFORT, THINKING};
 /// With the value `true`, a stream has a prefill's progress each second, in blocks without data.
 pub const PROGRESS_HEADER: &str = "x-pomona-progress";
 
+/// With the value `true`, a request is not run, and its answer is its prompt as the model would read it.
+pub(crate) const SHOW_PROMPT_HEADER: &str = "x-pomona-show-prompt";
+
 /// Also sent by Claude Code's SDK and its editors' extensions.
 const CLAUDE_CODE_AGENT: &str = "claude-cli/";
 
@@ -34,7 +37,15 @@ pub(crate) fn use_fallback_model<B: Backend>(
 }
 
 pub(crate) fn wants_progress(headers: &HeaderMap) -> bool {
-    headers.get(PROGRESS_HEADER).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
+    is_true(headers, PROGRESS_HEADER)
+}
+
+pub(crate) fn wants_prompt(headers: &HeaderMap) -> bool {
+    is_true(headers, SHOW_PROMPT_HEADER)
+}
+
+fn is_true(headers: &HeaderMap, name: &str) -> bool {
+    headers.get(name).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
 }
 
 pub(crate) fn is_sub_agent(headers: &HeaderMap) -> bool {

@@ -1,8 +1,10 @@
 //! Usage records for reports, one line of JSON per request: key, model, class, where it was answered, tokens, time by
-//! phase, the version of the knobs, and the share of energy. Neither prompts nor answers.
+//! phase, the model's fingerprint, the sampling, the version of the knobs, and the share of energy.
+//! Neither prompts nor answers.
 
 mod cost;
 mod recent;
+mod sampling;
 mod tally;
 
 use std::collections::BTreeSet;
@@ -25,11 +27,12 @@ use serde::Serialize;
 use crate::telemetry::ingress_stats::Budget;
 pub(crate) use cost::Cost;
 use recent::Recent;
+pub(crate) use sampling::SamplingRecord;
 pub(crate) use tally::{RequestInfo, Tally};
 
 /// The outcome of a record that stands for all refusals of its minute.
 const REFUSED: &str = "refused";
-/// 256 MiB: half a million requests and more.
+/// 256 MiB: about 400,000 requests.
 const BOUNDS: Bounds = Bounds { file_bytes: 8 << 20, files: 32 };
 /// Records that wait for the disk; further ones are dropped and counted.
 const MAX_QUEUED_RECORDS: usize = 1024;
@@ -80,6 +83,14 @@ struct Record {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     missed: Vec<Budget>,
     answers: Vec<AnswerRecord>,
+    /// Only the cluster's own engines have these two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fingerprint: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sampling: Option<SamplingRecord>,
+    /// Of all its answers, in OpenAI's words.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    finish_reasons: BTreeSet<&'static str>,
     /// Disk cache hits and drafts of each finished answer. Only in memory, for the page.
     #[serde(skip)]
     reuse: Vec<Reuse>,
@@ -198,6 +209,9 @@ impl UsageLog {
                 first_node: None,
                 missed: vec![Budget::Ttft],
                 answers: Vec::new(),
+                fingerprint: None,
+                sampling: None,
+                finish_reasons: BTreeSet::new(),
                 reuse: Vec::new(),
             });
         }

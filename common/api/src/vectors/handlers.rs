@@ -8,7 +8,9 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::routing::MethodRouter;
 use pomona_common::failure::InvalidCode;
-use pomona_common::{Class, ClassReason, Failure, Hints, ModelName, ModelRecord, Pools, Request, RequestId};
+use pomona_common::{
+    Class, ClassReason, Failure, Hints, ModelName, ModelRecord, Pools, Request, RequestId, SamplingDefaults,
+};
 use pomona_text::ModelText;
 use tracing::field::display;
 use tracing::{Instrument, Span};
@@ -23,6 +25,7 @@ use super::summary::Summary;
 use super::{inputs, instruction, rerank};
 use crate::access::{Caller, KeyReservation};
 use crate::backend::default_model::redial_if_missing;
+use crate::backend::fingerprint::fingerprint;
 use crate::backend::naming::find_model;
 use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::{Dialect, ErrorReply, Refusal};
@@ -199,7 +202,7 @@ async fn forward<B: Backend>(
     let asked = (labels.id, endpoint, request.completion, body_bytes, lease);
     let mut running = begin(backend, asked, call.caller, call.headers, &mut labels.class).await?;
     running.tally.report_to(&labels.outcome);
-    labels.set_source(&running.source);
+    labels.set_source(&running.source, &running.model.name, None);
     let body = collect(Answers::new(running), &EmbeddingsFormat).await?;
     Ok(Outcome::Forwarded { body, body_bytes })
 }
@@ -273,6 +276,7 @@ async fn encode<B: Backend>(
     let spec = text.encoder().cloned();
     let spec = spec.ok_or_else(|| task_mismatch(model, request.task()))?;
     options.check(&spec)?;
+    let fingerprint = fingerprint(&model.digests, text.bundle(), &SamplingDefaults::default());
     let tokenized = tokenize(&**backend, call, (&model.name, text), (request, options), class);
     let (mut sections, truncated_inputs) = tokenized.await.map_err(refuse)?;
     let prompt_tokens: u32 = sections.iter().flatten().map(Part::tokens).sum();
@@ -285,7 +289,7 @@ async fn encode<B: Backend>(
     let spread = Spread::new(&**backend, template.clone(), &parts, spec.width);
     let (first, class) = spread.start(0).await.map_err(refuse)?;
     labels.class = Some((class, class_reason));
-    labels.set_source(&first.source);
+    labels.set_source(&first.source, &model.name, Some(&fingerprint));
     let info = RequestInfo {
         request: id,
         key,
@@ -298,6 +302,8 @@ async fn encode<B: Backend>(
         choices: 1,
         slo: backend.slo(class),
         line: call.caller.line(),
+        fingerprint: Some(fingerprint),
+        sampling: None,
     };
     let mut tally = Tally::new(info, admitted.reservation, stats.clone(), backend.usage().clone());
     tally.report_to(&labels.outcome);

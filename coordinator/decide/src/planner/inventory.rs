@@ -57,6 +57,8 @@ pub struct NodeInventory {
     pub disk_free: Option<u64>,
     /// Whether the node cannot use the folder of its models, as while an external disk is away.
     pub lacks_folder: bool,
+    /// Whether the node runs a version that cannot open a model with an adapter.
+    pub lacks_adapters: bool,
     /// Whether the node's self-test has found wrong values in a block that every model uses. Other wrong blocks show as
     /// failed loads.
     pub computes_wrongly: bool,
@@ -125,6 +127,10 @@ pub struct NodeSessionView<'a> {
 }
 
 impl NodeInventory {
+    pub fn is_too_old_for(&self, model: &ModelRecord) -> bool {
+        self.lacks_adapters && model.digests.has_adapter()
+    }
+
     pub fn spares_battery(&self, role: MachineRole) -> bool {
         role == MachineRole::Laptop && self.supply == Some(Supply::Battery)
     }
@@ -170,6 +176,7 @@ impl NodeInventory {
             uses_hub: facts.uses_hub,
             audience: session.audience,
             disk_free: session.disk_free,
+            lacks_adapters: !facts.applies_adapters,
             lacks_folder: facts.folder_problem.is_some(),
             unpublished: facts.unpublished.clone(),
             computes_wrongly: facts

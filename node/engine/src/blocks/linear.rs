@@ -6,6 +6,7 @@ use mlx_rs::{Array, Dtype};
 use pomona_store::Packing;
 
 use crate::blocks::hadamard::Hadamard;
+use crate::blocks::low_rank::LowRank;
 use crate::blocks::quantized::{Quantized, product_kernel, products};
 use crate::runtime::backend::Backend;
 use crate::runtime::{emulation, ops};
@@ -223,15 +224,24 @@ pub struct Linear {
     pub weight: Weight,
     /// Has the shape `[out]`.
     pub bias: Option<Array>,
+    /// Experts have none.
+    pub adapter: Option<LowRank>,
 }
 
 impl Linear {
+    pub fn new(weight: Weight, bias: Option<Array>) -> Self {
+        Self { weight, bias, adapter: None }
+    }
+
     /// Applies the layer to `[N, in]`, giving `[N, out]`.
     ///
     /// # Errors
     /// MLX refuses the shapes.
     pub fn apply(&self, x: &Array, backend: &Backend) -> Result<Array, Exception> {
-        let y = self.weight.apply(x, backend)?;
+        let mut y = self.weight.apply(x, backend)?;
+        if let Some(adapter) = &self.adapter {
+            y = adapter.add_to(&y, x, backend)?;
+        }
         match &self.bias {
             Some(bias) => y.add(bias),
             None => Ok(y),
@@ -281,10 +291,8 @@ impl Linear {
             return Ok(None);
         }
         let biases = self.bias.as_ref().zip(other.bias.as_ref());
-        Ok(Some(Self {
-            weight: Weight::concatenate(&[&self.weight, &other.weight], 1)?,
-            bias: biases.map(|(a, b)| concatenate(&[a, b], 1)).transpose()?,
-        }))
+        let bias = biases.map(|(a, b)| concatenate(&[a, b], 1)).transpose()?;
+        Ok(Some(Self::new(Weight::concatenate(&[&self.weight, &other.weight], 1)?, bias)))
     }
 
     /// A view of such layers as twice as many experts of half the height.
@@ -294,7 +302,7 @@ impl Linear {
             (shape[0], shape[1]) = (2 * shape[0], shape[1] / 2);
             array.reshape(&shape)
         };
-        Ok(Self { weight: self.weight.map(halve)?, bias: self.bias.as_ref().map(halve).transpose()? })
+        Ok(Self::new(self.weight.map(halve)?, self.bias.as_ref().map(halve).transpose()?))
     }
 
     /// Several layers with the same input and quantisation as one.
@@ -312,12 +320,15 @@ impl Linear {
         } else {
             None
         };
-        Ok(Self { weight: Weight::stack(&weights)?, bias })
+        let adapters: Vec<_> =
+            parts.iter().map(|part| (part.adapter.as_ref(), part.weight.shape().0)).collect();
+        Ok(Self { weight: Weight::stack(&weights)?, bias, adapter: LowRank::stack(&adapters)? })
     }
 
     /// All arrays, to evaluate them.
     pub fn arrays(&self) -> Vec<&Array> {
-        self.weight.arrays().into_iter().chain(&self.bias).collect()
+        let factors = self.adapter.iter().flat_map(|adapter| [&adapter.a, &adapter.b]);
+        self.weight.arrays().into_iter().chain(&self.bias).chain(factors).collect()
     }
 }
 
@@ -430,7 +441,7 @@ mod tests {
             let (weight, scales, biases) = quantize(Array::from_iter(numbers, &[32, 64]), 32, bits)?;
             let packing = Packing { mode: Mode::Affine, group_size: 32, bits: bits as u32 };
             let weight = Weight::Quantized(Quantized { weight, scales, biases: Some(biases), packing });
-            parts.push(Linear { weight, bias: None });
+            parts.push(Linear::new(weight, None));
         }
         let apart = parts.iter().map(|part| part.apply(&x, &backend));
         let apart = concatenate(&apart.collect::<Result<Vec<Array>, _>>()?, -1)?;

@@ -1,5 +1,6 @@
 //! Weights of a checked folder into a model.
 
+mod adapter;
 mod encoder;
 mod experts;
 mod latent;
@@ -51,6 +52,8 @@ pub enum LoadError {
     /// The signs of a Hadamard rotation are other numbers.
     #[error("tensor `{0}` has other numbers than 1 and -1")]
     Signs(String),
+    #[error("the adapter's `{0}` belongs to a layer that takes none: {merge}", merge = pomona_store::adapter::MERGE)]
+    Unapplied(String),
     /// A file cannot be mapped.
     #[error("{0} cannot be read as safetensors")]
     File(String),
@@ -162,6 +165,7 @@ impl Loading {
             None => self.source.embedding()?,
         };
         let mut decoder = self.source.finish(embedding, std::mem::take(&mut self.layers))?;
+        self.source.check_adapter_is_applied()?;
         if self.wants_mtp_head {
             self.source.add_mtp_head(&mut decoder, self.separate_mtp_head.take());
         }
@@ -406,7 +410,7 @@ impl Source {
             }
             None => None,
         };
-        Ok(Linear { weight, bias })
+        Ok(Linear { weight, bias, adapter: self.adapter(path, out, input)? })
     }
 
     fn weight(&mut self, path: &str, out: u32, input: u32) -> Result<Weight, LoadError> {
@@ -494,6 +498,7 @@ fn permuted(linear: &Linear, order: &Array) -> Result<Linear, Exception> {
     Ok(Linear {
         weight: linear.weight.take_rows(order)?,
         bias: linear.bias.as_ref().map(|bias| bias.take_axis(order, 0)).transpose()?,
+        adapter: linear.adapter.as_ref().map(|adapter| adapter.take_rows(order)).transpose()?,
     })
 }
 

@@ -203,7 +203,7 @@ impl Part<'_> {
             weight = weight.take_rows(&rows)?;
             bias = bias.map(|bias| bias.take_axis(&rows, 0)).transpose()?;
         }
-        let linear = Linear { weight, bias };
+        let linear = Linear::new(weight, bias);
         self.arrays.extend(linear.arrays().into_iter().cloned());
         Ok(linear)
     }

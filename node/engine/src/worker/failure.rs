@@ -22,7 +22,7 @@ use crate::worker::sequences::Sequences;
 pub(crate) const SPOILED_WEIGHTS: &str = "its weights changed in memory after the load";
 /// Why one is rejected whose canary was never finite.
 pub(crate) const DAMAGED_FILES: &str = "it computes NaN or infinity right after a load, so its files are probably \
-    damaged: remove it with `pomona rm`, and pull it again";
+    damaged: pull it again from sound files";
 
 /// Why a step has no result.
 #[derive(Debug)]

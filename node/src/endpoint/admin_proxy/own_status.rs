@@ -52,6 +52,7 @@ impl OwnStatus {
             task: record.known_task(),
             trained_context: Some(record.context),
             usable_context: node.context(&record.name),
+            fingerprint: self.store.fingerprint(record),
         };
         let models = stored.iter().chain(&elsewhere).map(model).collect();
         let unavailable = elsewhere.into_iter().map(|record| UnavailableModel {

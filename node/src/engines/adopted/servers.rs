@@ -69,6 +69,10 @@ pub async fn models(client: &Client) -> Result<Vec<String>, UpstreamError> {
     Ok(ids.map(str::to_owned).collect())
 }
 
+/// mlx_lm.server's name for the model that it was started with. It lists this name nowhere, and applies
+/// `--adapter-path` to no other.
+pub const STARTED_MODEL: &str = "default_model";
+
 /// Whether a server says that it cannot answer. A group of mlx_lm.server that has lost a rank still lists its model.
 pub(super) async fn is_unhealthy(client: &Client) -> bool {
     let asked = tokio::time::timeout(MODEL_LIST_TIMEOUT, client.get_at("/health")).await;

@@ -79,7 +79,7 @@ function row(record) {
   return [
     time(record.at_ms / 1000),
     [senderName(record), !record.key && record.sender && hint("no key")],
-    record.model,
+    [record.model, record.fingerprint && hint(record.fingerprint)],
     [place ?? "–", origin && hint(`moved from ${origin}`)],
     [badge(record.class, record.class), hint(`by ${words(record.class_reason)}`)],
     [latency(record.first_token_ms), answer?.queue_ms != null && hint(`waited ${latency(answer.queue_ms)}`)],

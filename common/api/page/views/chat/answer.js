@@ -41,7 +41,13 @@ export function send(conversation, model) {
 export async function answerLast(conversation, model) {
   const turn = conversation.turns.at(-1);
   if (!turn || conversation.pending) return;
-  const body = { model, messages: history(conversation), stream: true, stream_options: { include_usage: true } };
+  const body = {
+    model,
+    messages: history(conversation),
+    temperature: conversation.settings.temperature ? Number(conversation.settings.temperature) : undefined,
+    stream: true,
+    stream_options: { include_usage: true },
+  };
   /** @type {Answer} */
   const answer = { ...blankAnswer(), state: "running", model };
   const save = () => {

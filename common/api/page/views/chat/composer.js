@@ -1,4 +1,4 @@
-// The form below the chat: message, images, model and system prompt.
+// The form below the chat: message, images, model, temperature and system prompt.
 
 import { h } from "../../dom.js";
 import { changed } from "../../state.js";
@@ -55,6 +55,7 @@ export function composer(conversation, models) {
         "div",
         { class: "controls" },
         model && modelField(conversation, models),
+        model && temperatureField(conversation),
         tools(conversation),
         pending
           ? h("button", { key: "stop", type: "button", onclick: () => pending.abort() }, "Stop")
@@ -114,6 +115,22 @@ function modelField(conversation, models) {
   const key = `${conversation.revision} ${models}`;
   const options = models.map((model) => h("option", { selected: model === chosen }, model));
   return h("select", { key, "aria-label": "Model", onchange: setter(conversation, "model") }, options);
+}
+
+/** An empty field leaves the model its own. @param {Conversation} conversation */
+function temperatureField(conversation) {
+  return h("input", {
+    key: `temperature ${conversation.revision}`,
+    type: "number",
+    min: 0,
+    max: 2,
+    step: "any",
+    class: "temperature",
+    "aria-label": "Temperature",
+    placeholder: "Temperature",
+    value: conversation.settings.temperature,
+    oninput: setter(conversation, "temperature"),
+  });
 }
 
 /** @param {Conversation} conversation */

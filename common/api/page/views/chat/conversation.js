@@ -8,7 +8,7 @@ import { load, save } from "./storage.js";
 /** @typedef {{text: string, images: Attachment[]}} Prompt */
 /** @typedef {ReturnType<typeof blankAnswer>} Answer */
 /** @typedef {{id: string, prompt: Prompt, answer: Answer}} Turn Ids sort by age. */
-/** @typedef {{model: string, system: string}} Settings */
+/** @typedef {{model: string, system: string, temperature?: string}} Settings */
 /**
  * @typedef {{kind: "settings", value: Settings} | {kind: "prompt", id: string, value: Prompt} |
  *   {kind: "answer", id: string, value: Answer} | {kind: "clear"}} Change
@@ -49,7 +49,7 @@ const blankConversation = (scope) => ({
   isLoaded: false,
   /** Whether the browser has refused a read or a write. */
   isUnsaved: false,
-  settings: { model: "", system: "" },
+  settings: /** @type {Settings} */ ({ model: "", system: "" }),
   /** Counts changes of the settings by other tabs, after which their fields are made anew. */
   revision: 0,
   turns: /** @type {Turn[]} */ ([]),

@@ -7,6 +7,7 @@ import { count, size } from "../../format.js";
 import { changed, macOf, poll, report, SLOW_POLL_INTERVAL_MS } from "../../state.js";
 import { clusterStatus } from "../../status.js";
 import { badge, button, danger, disclosure, field, form, hint, table, withCode } from "../../widgets.js";
+import { acceptLosses } from "./losses.js";
 import { bar, tokens } from "./pull.js";
 
 /** Machines that are named beside a model. "Why not elsewhere?" lists all of them. */
@@ -40,7 +41,7 @@ export function card(model) {
       toggle("Why not elsewhere?"),
       mayPlace() && toggle("Settings"),
       mayPlace() && holders.length > 0 && button("Unload", () => unload(name), name),
-      may("DELETE", "copies/{*name}") && danger("Remove", () => remove(name), name),
+      may("DELETE", "copies/{*name}") && danger("Remove", () => report(remove(name), (outcome) => outcome), name),
     ),
     isOpen("Why not elsewhere?") && h("div", { class: "more" }, verdicts(model)),
     isOpen("Settings") && h("div", { class: "more settings" }, replicasForm(model), mayAlias() && aliasForm(name)),
@@ -55,7 +56,9 @@ function facts(name) {
   const parts = [
     listed.task ?? "adopted",
     listed.weight_bytes > 0 && size(listed.weight_bytes),
+    listed.dequantized_bytes > 0 && `${(32 * listed.weight_bytes / listed.dequantized_bytes).toFixed(1)} bits a weight`,
     context > 0 && `${tokens(context)} tokens of context`,
+    listed.fingerprint,
   ];
   return parts.filter(Boolean).join(" · ");
 }
@@ -87,20 +90,30 @@ function onItsWay(model, mac) {
 function aliases(model) {
   const all = Object.entries(poll("aliases", SLOW_POLL_INTERVAL_MS).value?.aliases ?? {});
   const chips = all.filter(([, target]) => target === model).map(([alias]) => {
-    const onclick = () => report(admin("PATCH", "aliases", { set: { [alias]: null } }), `The alias ${alias} is gone.`);
+    const onclick = () => report(setAlias(alias, null), (isSet) => isSet ? `The alias ${alias} is gone.` : "");
     const remove = h("button", { type: "button", onclick, "aria-label": `Remove the alias ${alias}` }, "×");
     return h("li", { key: alias }, alias, mayAlias() && remove);
   });
   return chips.length > 0 && h("ul", { class: "aliases", "aria-label": "Aliases" }, chips);
 }
 
+/** Returns whether the viewer has agreed. @param {string} alias @param {string | null} model */
+async function setAlias(alias, model) {
+  const losses = await acceptLosses({ change: "alias", alias, model });
+  if (!losses) return false;
+  const endsPrivacy = losses.some(({ kind }) => kind === "privacy");
+  await admin("PATCH", "aliases", { set: { [alias]: model }, ends_privacy: endsPrivacy || undefined });
+  return true;
+}
+
 /** @param {string} model */
 const aliasForm = (model) =>
   form(
-    ({ alias }, form) => {
-      const added = admin("PATCH", "aliases", { set: { [alias]: model } }).then(() => form.reset());
-      report(added, `${model} answers to ${alias} too.`);
-    },
+    ({ alias }, form) =>
+      report(setAlias(alias, model), (isSet) => {
+        if (isSet) form.reset();
+        return isSet ? `${model} answers to ${alias} too.` : "";
+      }),
     field("Alias: another name, in which * stands for any text", {
       name: "alias",
       placeholder: "claude-*",
@@ -147,13 +160,14 @@ function unload(model) {
   );
 }
 
-/** @param {string} model */
-function remove(model) {
-  if (!confirm(`Delete ${model} from every connected machine? Its requests fail until it is pulled again.`)) return;
-  /** @param {{failed: {node: string, reason: string}[]}} removal */
-  const check = ({ failed }) => {
-    const reasons = failed.map(({ node, reason }) => `${node}: ${reason}`);
-    if (reasons.length > 0) throw new Error(`${model} is not removed from ${reasons.join("; ")}`);
-  };
-  report(admin("DELETE", `copies/${model}`, "all").then(check), `${model} is removed from every connected machine.`);
+/** Returns the notice. @param {string} model */
+async function remove(model) {
+  const question = `Delete ${model} from every connected machine? Its requests fail until it is pulled again.`;
+  if (!await acceptLosses({ change: "remove", model, scope: "all" }, question)) return "";
+  /** @type {{failed: {node: string, reason: string}[], remaining: {disconnected: string[]}}} */
+  const { failed, remaining: { disconnected } } = await admin("DELETE", `copies/${model}`, "all");
+  const reasons = failed.map(({ node, reason }) => `${node}: ${reason}`);
+  if (reasons.length > 0) return `${model} is not removed from ${reasons.join("; ")}`;
+  const absent = disconnected.length > 0 ? ` A copy on ${disconnected.join(", ")} would bring it back.` : "";
+  return `${model} is removed from every connected machine.${absent}`;
 }

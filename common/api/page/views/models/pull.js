@@ -5,6 +5,7 @@ import { h } from "../../dom.js";
 import { number, size } from "../../format.js";
 import { changed, report } from "../../state.js";
 import { badge, button, withCode } from "../../widgets.js";
+import { acceptLosses } from "./losses.js";
 
 /** A context as the manual writes it. @param {number} amount */
 export const tokens = (amount) => amount < 10_000 ? number(amount) : `${number(Math.floor(amount / 1000))}k`;
@@ -16,9 +17,13 @@ let dismissed = "";
 
 /** @param {string} model */
 export function start(model) {
-  const started = request("POST", `page/pulls/${encodeURIComponent(model)}`);
-  dismissed = "";
-  report(started.then(() => isWatched = true), "");
+  const begin = async () => {
+    if (!await acceptLosses({ change: "add", model }).catch(() => [])) return;
+    dismissed = "";
+    await request("POST", `page/pulls/${encodeURIComponent(model)}`);
+    isWatched = true;
+  };
+  return report(begin(), "");
 }
 
 /** @param {Pull} pull */

@@ -29,7 +29,8 @@ pub(super) async fn forward<B: Backend>(
 ) -> Result<Response, NotOperator> {
     let operator = operator.ok_or(NotOperator::NoSession)?;
     let (head, body) = request.into_parts();
-    let path = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
+    let path =
+        head.uri.path_and_query().and_then(|path| path.as_str().strip_prefix(PREFIX)).unwrap_or_default();
     let (status, body) = call(&page.admin, &operator.name, head.method, path, body).await;
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
     Ok((status, headers, body).into_response())

@@ -65,6 +65,7 @@ const FILES: &[(&str, &str)] = &[
     embed!("views/models.js"),
     embed!("views/models/card.js"),
     embed!("views/models/chooser.js"),
+    embed!("views/models/losses.js"),
     embed!("views/models/pull.js"),
     embed!("views/overview.css"),
     embed!("views/overview.js"),

@@ -17,6 +17,17 @@ pub(crate) enum Ending {
     Length,
 }
 
+impl Ending {
+    /// In OpenAI's words.
+    pub(crate) fn finish_reason(&self) -> &'static str {
+        match self {
+            Self::Calls => "tool_calls",
+            Self::Stop | Self::StopString(_) => "stop",
+            Self::Length => "length",
+        }
+    }
+}
+
 /// A token with its log-probability; the first of a text has none.
 pub(crate) type Scored = (u32, Option<TokenLogprob>);
 

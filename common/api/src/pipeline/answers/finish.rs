@@ -112,6 +112,7 @@ impl Answers {
             prewarm.start(request, &plans[index].work, std::mem::take(&mut self.text), node);
         }
 
+        self.running.tally.note_finish_reason(ending.finish_reason());
         self.emit(Event::End(index, ending));
         self.start_next();
         if self.choices.iter().all(|choice| choice.accounting.is_some()) {

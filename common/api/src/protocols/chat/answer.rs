@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::cursor::{RawCalls, raw_text};
 use crate::http::error::{Dialect, ErrorReply};
 use crate::pipeline::answers::reader::{Delta, Piece};
-use crate::pipeline::answers::{Answers, Ending, Event, Scored};
+use crate::pipeline::answers::{Answers, Event, Scored};
 use crate::pipeline::respond::{Format, WholeAnswer};
 use crate::pipeline::running::Running;
 use crate::request::tools::arguments_text;
@@ -43,7 +43,7 @@ impl Format for ChatFormat {
             if !self.is_chat {
                 add_prompt_logprobs(&mut body, answers, index);
             }
-            body["finish_reason"] = finish_reason(&choice.ending).into();
+            body["finish_reason"] = choice.ending.finish_reason().into();
             body
         };
         let mut body = self.head(running, false);
@@ -81,7 +81,7 @@ impl Format for ChatFormat {
                 out
             }
             Event::End(choice, ending) => {
-                let reason = Some(finish_reason(&ending));
+                let reason = Some(ending.finish_reason());
                 self.open(running, choice) + &self.data(running, choice, &json!({}), Value::Null, reason)
             }
             Event::Complete if running.request.include_usage => {
@@ -165,13 +165,17 @@ impl ChatFormat {
             Class::Batch => "flex",
             Class::Interactive | Class::Background => "default",
         };
-        json!({
+        let mut head = json!({
             "id": format!("{prefix}-{}", running.id),
             "object": object,
             "created": running.created_s,
             "model": running.model.name,
             "service_tier": tier,
-        })
+        });
+        if let Some(fingerprint) = running.tally.fingerprint(&running.source) {
+            head["system_fingerprint"] = fingerprint.into();
+        }
+        head
     }
 
     fn logprobs(&self, running: &Running, logprobs: &[Scored]) -> Value {
@@ -231,14 +235,6 @@ fn call_json(running: &Running, choice: usize, nth: usize, name: &str, arguments
         "type": "function",
         "function": { "name": name, "arguments": arguments },
     })
-}
-
-fn finish_reason(ending: &Ending) -> &'static str {
-    match ending {
-        Ending::Calls => "tool_calls",
-        Ending::Stop | Ending::StopString(_) => "stop",
-        Ending::Length => "length",
-    }
 }
 
 /// `usage` over all answers; each prompt is counted once.

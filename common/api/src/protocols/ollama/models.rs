@@ -78,7 +78,10 @@ pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord, origin: 
     let mut info = json!({ "general.architecture": ARCHITECTURE, "general.basename": record.name });
     info[format!("{ARCHITECTURE}.context_length")] = usable_context(backend, record, origin).into();
     let parameters = match text {
-        Some(_) => parameters(&backend.sampling_defaults(record).await),
+        Some(_) => {
+            let own = backend.own_sampling(record).await.unwrap_or_default();
+            parameters(&backend.sampling_overrides(&record.name).or(own))
+        }
         None => Vec::new(),
     };
     let mut modelfile = vec![format!("FROM {}\n", record.name)];

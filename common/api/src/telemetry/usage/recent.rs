@@ -93,6 +93,9 @@ mod tests {
             first_node: None,
             missed: Vec::new(),
             answers: Vec::new(),
+            fingerprint: None,
+            sampling: None,
+            finish_reasons: Default::default(),
             reuse: Vec::new(),
         }
     }

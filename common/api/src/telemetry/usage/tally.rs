@@ -1,5 +1,6 @@
 //! Counts one request while it runs, judges it against its budgets, and writes its record.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use pomona_common::{
     RequestId, Reuse, Slo,
 };
 
-use super::{AnswerRecord, Cost, Record, UsageLog, Whole};
+use super::{AnswerRecord, Cost, Record, SamplingRecord, UsageLog, Whole};
 use crate::access::{KeyReservation, LineSink};
 use crate::http::error;
 use crate::telemetry::ingress_stats::{Budget, IngressStats};
@@ -32,6 +33,8 @@ pub(crate) struct RequestInfo {
     pub(crate) slo: Slo,
     /// Gets the record of a batch line, instead of the log.
     pub(crate) line: Option<LineSink>,
+    pub(crate) fingerprint: Option<String>,
+    pub(crate) sampling: Option<SamplingRecord>,
 }
 
 /// Counts the usage of a request for its key and for the log; dropping it writes the record.
@@ -60,6 +63,7 @@ struct Progress {
     /// Tokens of all answers, counted as they arrive.
     tokens: u64,
     failed: Option<Failure>,
+    finish_reasons: BTreeSet<&'static str>,
     /// Unfinished parts of a list for an encoder.
     parts_left: usize,
 }
@@ -93,6 +97,11 @@ impl Tally {
 
     pub(crate) fn model(&self) -> &ModelName {
         &self.info.model
+    }
+
+    /// The fingerprint of the request's model, unless `source` is a cloud, which answers with another.
+    pub(crate) fn fingerprint(&self, source: &AnswerSource) -> Option<&str> {
+        source.node().and(self.info.fingerprint.as_deref())
     }
 
     /// Notes that so many prompt tokens belong to answers that start later than the first ones.
@@ -160,6 +169,10 @@ impl Tally {
         let mut progress = self.progress();
         progress.finished.push((cost.accounting, cost.energy));
         progress.reuse.push(cost.reuse);
+    }
+
+    pub(crate) fn note_finish_reason(&self, reason: &'static str) {
+        self.progress().finish_reasons.insert(reason);
     }
 
     pub(crate) fn expect_parts(&self, parts: usize) {
@@ -245,7 +258,12 @@ impl Tally {
             AnswerRecord::Whole(Box::new(Whole { accounting: accounting.clone(), joules, power_source }))
         };
         let info = &self.info;
+        let is_of_cluster =
+            info.source.node().is_some() && progress.finished.iter().all(|(answer, _)| answer.node.is_some());
         Record {
+            fingerprint: info.fingerprint.clone().filter(|_| is_of_cluster),
+            sampling: info.sampling.clone().filter(|_| is_of_cluster),
+            finish_reasons: progress.finish_reasons.clone(),
             at_ms: self.at_ms,
             request: info.request,
             key: info.key,
@@ -316,6 +334,8 @@ mod tests {
             choices,
             slo: Slo { ttft_ms: 900, ttft_us_per_token: 1000, tok_s: 50, ..Slo::of(Class::Batch) },
             line: None,
+            fingerprint: None,
+            sampling: None,
         };
         Some(Tally::new(info, None, stats.clone(), log.clone()))
     }

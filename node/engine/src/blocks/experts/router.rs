@@ -117,7 +117,7 @@ mod tests {
     fn scores_whose_shares_round_alike_still_choose_the_best_experts() -> Result<(), Exception> {
         let scores = Array::from_slice(&[4e-4_f32, 3e-4, 1e-4, 2e-4], &[4, 1]).as_dtype(Dtype::Bfloat16)?;
         let router = Router {
-            scores: Linear { weight: Weight::Dense(scores), bias: None },
+            scores: Linear::new(Weight::Dense(scores), None),
             scales: None,
             softcap: None,
             routing: Routing::Softmax,
@@ -143,6 +143,7 @@ mod tests {
                 scores: Linear {
                     weight: Weight::Dense(Array::from_slice(&[0.0_f32; 4], &[4, 1])),
                     bias: None,
+                    adapter: None,
                 },
                 scales: None,
                 softcap: None,

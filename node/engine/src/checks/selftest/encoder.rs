@@ -163,7 +163,7 @@ impl Parameters {
     }
 
     fn linear(&self) -> Result<Linear, Exception> {
-        Ok(Linear { weight: Weight::Dense(self.weight.array(DTYPE)?), bias: Some(self.bias.array(DTYPE)?) })
+        Ok(Linear::new(Weight::Dense(self.weight.array(DTYPE)?), Some(self.bias.array(DTYPE)?)))
     }
 
     fn norms(&self) -> Result<Norms, Exception> {

@@ -51,13 +51,13 @@ pub(super) fn measure(
     let mut layer = |out: usize, input: usize| {
         let (weight, values) = matrix(&mut random, format, [COUNT * out, input], backend)?;
         let weight = weight.split(COUNT as i32)?;
-        Ok::<_, Exception>((Linear { weight, bias: None }, values))
+        Ok::<_, Exception>((Linear::new(weight, None), values))
     };
     let (gate, up, down) = (layer(width, HIDDEN)?, layer(width, HIDDEN)?, layer(HIDDEN, width)?);
     let identity = Tensor::from_fn(&[COUNT, COUNT], |at| f64::from(at / COUNT == at % COUNT));
     let experts = Experts {
         router: Router {
-            scores: Linear { weight: Weight::Dense(identity.array(backend.dtype)?), bias: None },
+            scores: Linear::new(Weight::Dense(identity.array(backend.dtype)?), None),
             scales: None,
             softcap: None,
             routing: Routing::Softmax,

@@ -28,7 +28,7 @@ pub(super) fn cases() -> Vec<Case> {
 fn logits(format: Format, backend: &Backend) -> Result<f64, Exception> {
     let mut random = Random::default();
     let (weight, values) = matrix(&mut random, format, SHAPE, backend)?;
-    let (layer, x) = (Linear { weight, bias: None }, random.tensor(&[1, SHAPE[1]]));
+    let (layer, x) = (Linear::new(weight, None), random.tensor(&[1, SHAPE[1]]));
     let input = x.array(backend.dtype)?;
     let is_kept = |token: &u32| PAGES.contains(&(token / DraftVocabulary::PAGE_TOKENS));
     let tokens: Vec<u32> = (0..SHAPE[0] as u32).filter(is_kept).collect();

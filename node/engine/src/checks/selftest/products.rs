@@ -64,7 +64,7 @@ fn kernel_case(format: Format, shape @ [rows, ..]: [usize; 3]) -> Case {
 }
 
 fn as_layer(x: &Array, weight: Weight, backend: &Backend) -> Result<Array, Exception> {
-    Linear { weight, bias: None }.apply(x, backend)
+    Linear::new(weight, None).apply(x, backend)
 }
 
 /// Without the kernel's own check, whose fallback would hide a fault.

@@ -176,7 +176,7 @@ fn unaligned_quantised_experts_never_reach_the_sorted_kernel_of_metal() {
     let is_sorted = |format, width| {
         let (weight, _) = matrix(&mut Random::default(), format, [16, width], &backend).unwrap();
         let weight = weight.split(2).unwrap();
-        Linear { weight, bias: None }.has_sorted_kernel(&backend)
+        Linear::new(weight, None).has_sorted_kernel(&backend)
     };
     assert!(!is_sorted(affine(4, 32), 96) && !is_sorted(MXFP4, 160));
     assert!(is_sorted(affine(4, 32), 128) && is_sorted(None, 96));

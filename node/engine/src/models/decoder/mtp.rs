@@ -157,8 +157,7 @@ impl Decoder {
 
     /// No family with an MTP head caps its logits.
     fn paged_head(&self, vocabulary: &DraftVocabulary) -> Result<PagedHead, Exception> {
-        let layer =
-            self.head.clone().unwrap_or_else(|| Linear { weight: self.embedding.weight.clone(), bias: None });
+        let layer = self.head.clone().unwrap_or_else(|| Linear::new(self.embedding.weight.clone(), None));
         PagedHead::new(&layer, vocabulary.pages())
     }
 

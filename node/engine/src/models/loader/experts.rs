@@ -127,7 +127,7 @@ impl Source {
             let one = |expert| self.weight(&format!("{path}.experts.{expert}.{name}"), out, input);
             let all = (0..count).map(one).collect::<Result<Vec<_>, _>>()?;
             let weight = Weight::stack(&all.iter().collect::<Vec<_>>())?.split(count as i32)?;
-            return Ok(Linear { weight, bias: None });
+            return Ok(Linear::new(weight, None));
         };
         for part in ["weight", "scales", "biases"] {
             if let Some(tensor) = self.tensors.get_mut(&format!("{joined}.{part}")) {
@@ -147,7 +147,7 @@ impl Source {
             Some(bias) => return Err(shape_error(joined, bias.shape(), &[count as i32, out as i32])),
             None => None,
         };
-        Ok(Linear { weight, bias })
+        Ok(Linear::new(weight, bias))
     }
 
     /// Qwen3-VL's makers save each expert as `[input, output]`. No sizes make both shapes fit either order.

@@ -191,7 +191,7 @@ async fn check(client: &Client, adopted: &Adopted) -> Result<(), (String, bool)>
         let is_gone = matches!(error, UpstreamError::Unreachable(_));
         (format!("{url}: {error}"), is_gone)
     })?;
-    if !models.contains(&adopted.model) {
+    if adopted.model != servers::STARTED_MODEL && !models.contains(&adopted.model) {
         return Err((format!("{url} no longer has `{}`: load it there again", adopted.model), true));
     }
     if servers::is_unhealthy(client).await {

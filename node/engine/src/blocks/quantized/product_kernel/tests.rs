@@ -152,8 +152,7 @@ impl Launcher for NotANumber {
 
 /// Asserts that a back end with the variant gives MLX's very result.
 fn assert_falls_back() {
-    let layer =
-        Linear { weight: Weight::Quantized(samples::matrix([40, 128], USUAL, BF16).unwrap()), bias: None };
+    let layer = Linear::new(Weight::Quantized(samples::matrix([40, 128], USUAL, BF16).unwrap()), None);
     let x = samples::numbers([6, 128], BF16).unwrap();
     let [got, plain] = [with_kernel(), like_metal(BF16)].map(|backend| layer.apply(&x, &backend).unwrap());
     assert_eq!(to_vec(&got), to_vec(&plain));

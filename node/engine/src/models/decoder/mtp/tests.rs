@@ -159,7 +159,7 @@ fn enlarge(decoder: &mut Decoder, is_tied: bool) {
     let rows = Array::from_iter((0..LARGE_VOCAB).map(|token| token % 89), &shape);
     let weight = decoder.embedding.weight.take_rows(&rows).unwrap();
     let bias = Array::from_iter((0..LARGE_VOCAB).map(|token| (token % 7) as f32), &shape);
-    decoder.head = (!is_tied).then(|| Linear { weight: weight.clone(), bias: Some(bias) });
+    decoder.head = (!is_tied).then(|| Linear::new(weight.clone(), Some(bias)));
     decoder.embedding.weight = weight;
     decoder.config.vocab_size = LARGE_VOCAB;
 }

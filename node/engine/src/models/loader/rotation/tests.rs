@@ -34,7 +34,7 @@ fn lean_drafts_rotate_as_the_whole_head_does() {
     let page = DraftVocabulary::PAGE_TOKENS as usize;
     let rows = Array::from_iter((0..3 * page as u32).map(|row| row % 89), &[3 * page as i32]);
     let weight = model.head.as_ref().unwrap().weight.take_rows(&rows).unwrap();
-    let head = Linear { weight, bias: None };
+    let head = Linear::new(weight, None);
     let x = Array::from_iter((0..512).map(|nth| (nth as f32 * 0.37).sin()), &[1, 512]);
     let lean = PagedHead::new(&head, &[1]).unwrap().logits(&x, &model.backend);
     let [lean, whole] =

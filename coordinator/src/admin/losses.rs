@@ -1,0 +1,67 @@
+//! Gathers the facts for the list of what a change of a model's name would lose.
+
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use pomona_admin::access::Role;
+use pomona_admin::batches;
+use pomona_admin::losses::{self as api, Loss, NameChange};
+use pomona_admin::models::RemovalScope;
+use pomona_api::Backend;
+use pomona_decide::Command;
+
+use self::rules::Cluster;
+pub(super) use self::rules::privacy_lost_with;
+use super::membership::named;
+use super::models::copies;
+use super::{AdminCaller, AdminError, Routes, bad_request};
+use crate::batches::waiting;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().add(&api::LIST, |admin, [change], ()| std::future::ready(list(&admin, &change)))
+}
+
+fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
+    let change =
+        serde_json::from_str(change).map_err(|error| bad_request(format!("invalid `change`: {error}")))?;
+    let (backend, state) = (&admin.backend, admin.backend.replica.known());
+    let is_operator = admin.origin.role(&state) >= Role::Operator;
+    let contexts = state
+        .catalogue
+        .values()
+        .filter_map(|model| Some((&model.name, backend.usable_context(model, None)?)));
+    let cluster = Cluster {
+        state: &state,
+        jobs: &batches::list(&state, |job| waiting::progress(backend, &state, job)),
+        usable_contexts: contexts.collect(),
+    };
+    let mut losses = match change {
+        NameChange::Alias { alias, model } => {
+            cluster.of_alias(&alias.parse().map_err(bad_request)?, model.as_ref())
+        }
+        // Another machine's model stays out of the catalogue if it would take a name.
+        NameChange::Add { .. } if !is_operator => Vec::new(),
+        NameChange::Add { model } => cluster.of_new_model(&model),
+        NameChange::Replace { model } => cluster.of_replacement(&model, &copies(admin, &model)),
+        NameChange::Remove { model, scope, has_own_copy } => {
+            let cleared: Option<BTreeSet<String>> = match scope {
+                RemovalScope::All => None,
+                RemovalScope::Nodes(nodes) => Some(
+                    nodes
+                        .iter()
+                        .filter_map(|node| Some(state.node_name(named(&state, node).ok()?)))
+                        .collect(),
+                ),
+            };
+            let keeps_pools = backend.replica.too_new(&Command::RetireModel(model.clone())).is_none();
+            let removal = rules::Removal { model: &model, cleared, has_own_copy, keeps_pools };
+            cluster.of_removal(&removal, &copies(admin, &model))
+        }
+    };
+    losses.retain(|loss| is_operator || !matches!(loss.kind, api::LossKind::Keys | api::LossKind::Jobs));
+    losses.sort_by_key(|loss| loss.kind);
+    Ok(losses)
+}

@@ -1,0 +1,323 @@
+//! Decides what is lost when a name gets another model, or none. Settings belong to a model's name, so its successor
+//! lacks them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pomona_admin::batches::ListedJob;
+use pomona_admin::losses::{Loss, LossKind};
+use pomona_admin::models::Copies;
+use pomona_admin::{shell_word, some_of};
+use pomona_api::KeyModels;
+use pomona_common::policy::alias::DEFAULT_ALIAS;
+use pomona_common::policy::key::KeyTerms;
+use pomona_common::{AliasPattern, Aliases, MachineRole, ModelName, SamplingOverrides};
+use pomona_decide::ClusterState;
+
+pub(super) struct Cluster<'a> {
+    pub(super) state: &'a ClusterState,
+    pub(super) jobs: &'a [ListedJob],
+    pub(super) usable_contexts: BTreeMap<&'a ModelName, u32>,
+}
+
+pub(super) struct Removal<'a> {
+    pub(super) model: &'a ModelName,
+    /// The nodes that delete it; `None` for all connected ones.
+    pub(super) cleared: Option<BTreeSet<String>>,
+    pub(super) has_own_copy: bool,
+    /// Whether every coordinator reads the command that keeps them.
+    pub(super) keeps_pools: bool,
+}
+
+impl Cluster<'_> {
+    /// `model` is the alias's new one, or `None` for its removal.
+    pub(super) fn of_alias(&self, alias: &AliasPattern, model: Option<&ModelName>) -> Vec<Loss> {
+        let (before, name) = (self.state.aliases.in_force(), alias.as_str());
+        let mut after = before.clone();
+        match model {
+            Some(model) => after.models.insert(alias.clone(), model.clone()),
+            None => after.models.remove(alias),
+        };
+        // The change itself names an unknown model.
+        let is_valid = model.is_none_or(|model| self.state.catalogue.contains_key(model));
+        let Some(from) = former_model(self.state, &before, name).filter(|_| is_valid && after != before)
+        else {
+            return Vec::new();
+        };
+        match after.find(name).filter(|to| self.state.catalogue.contains_key(to)) {
+            Some(to) => self.of_move(name, (&from, to), &after),
+            None => {
+                let mut losses = vec![Loss::new(LossKind::Aliases, without_model(name))];
+                losses.extend(privacy_loss(self.state, name, &from, None));
+                losses.extend(self.jobs_of(&from, true));
+                losses.retain(|_| self.state.catalogue.contains_key(&from));
+                losses
+            }
+        }
+    }
+
+    /// A model's own name comes before every alias.
+    pub(super) fn of_new_model(&self, model: &ModelName) -> Vec<Loss> {
+        let (aliases, name) = (self.state.aliases.in_force(), model.as_str());
+        let from = former_model(self.state, &aliases, name);
+        let Some(from) = from.filter(|from| self.state.catalogue.contains_key(from)) else {
+            return Vec::new();
+        };
+        let text = format!(
+            "Clients that ask for {model} get this model instead of {from}, because it hides the alias."
+        );
+        let mut losses = self.of_move(name, (&from, model), &aliases);
+        losses.retain(|loss| loss.kind != LossKind::Keys);
+        losses.push(Loss::new(LossKind::Aliases, text));
+        losses
+    }
+
+    pub(super) fn of_replacement(&self, model: &ModelName, copies: &Copies) -> Vec<Loss> {
+        let places =
+            if copies.nodes.is_empty() { String::new() } else { format!(", on {}", some_of(&copies.nodes)) };
+        let text =
+            format!("These files are another model than {model}, and overwrite every copy of it{places}.");
+        let mut losses = vec![Loss::new(LossKind::Copies, text)];
+        if !copies.disconnected.is_empty() {
+            let text =
+                format!("A copy on {} (not connected) is overwritten later.", some_of(&copies.disconnected));
+            losses.push(Loss::new(LossKind::AbsentHolders, text));
+        }
+        let aliases = self.aliases_of(model);
+        if !aliases.is_empty() {
+            let text = format!("Clients that ask for {} get the other model too.", some_of(&aliases));
+            losses.push(Loss::new(LossKind::Aliases, text));
+        }
+        losses.extend(self.keys(
+            |terms| terms.models.contains(model),
+            &format!("are limited to {model}, and get the other model"),
+        ));
+        if self.overrides(model) != Default::default() {
+            let text = format!(
+                "The overrides of {model} apply to the other model: see `pomona model sampling {model}`."
+            );
+            losses.push(Loss::new(LossKind::Overrides, text));
+        }
+        losses.extend(self.jobs_of(model, false));
+        losses
+    }
+
+    /// Nothing is lost while a copy remains that the team can use.
+    pub(super) fn of_removal(&self, removal: &Removal<'_>, copies: &Copies) -> Vec<Loss> {
+        let model = removal.model;
+        let is_cleared =
+            |node: &String| removal.cleared.as_ref().is_none_or(|cleared| cleared.contains(node));
+        let (deleted, remaining): (Vec<String>, Vec<String>) =
+            copies.nodes.iter().cloned().partition(is_cleared);
+        let serves_team = |node: &String| !copies.declining.contains(node);
+        if !remaining.is_empty() {
+            let text = format!(
+                "This deletes the last copy of {model} that the team can use. It is also on {}, where `node.share` \
+                 declines other people's requests.",
+                some_of(&remaining)
+            );
+            let is_last = deleted.iter().any(serves_team) && !remaining.iter().any(serves_team);
+            return Vec::from_iter(is_last.then(|| Loss::new(LossKind::Copies, text)));
+        }
+
+        let mut losses = Vec::new();
+        if removal.has_own_copy || !deleted.is_empty() {
+            let which = if deleted.len() > 1 { "every copy" } else { "the last copy" };
+            let place = if removal.has_own_copy { "this machine".to_owned() } else { some_of(&deleted) };
+            losses.push(Loss::new(LossKind::Copies, format!("This deletes {which} of {model}, on {place}.")));
+        }
+        if !copies.in_catalogue {
+            return losses;
+        }
+        let mut absent = copies.disconnected.clone();
+        absent.retain(|node| removal.cleared.is_none() || !is_cleared(node));
+        if !absent.is_empty() {
+            let text =
+                format!("A copy on {} (not connected) stays, and brings {model} back.", some_of(&absent));
+            losses.push(Loss::new(LossKind::AbsentHolders, text));
+        }
+        if !removal.keeps_pools && !self.state.placement.policy(model).pools.is_empty() {
+            let text =
+                format!("The pools of {model} are forgotten, because a coordinator runs an older Pomona.");
+            losses.push(Loss::new(LossKind::Pools, text));
+        }
+        losses.extend(self.of_names_without(model));
+        losses.extend(self.jobs_of(model, false));
+        losses
+    }
+
+    /// What becomes of the names that lead to a model which leaves the catalogue.
+    fn of_names_without(&self, model: &ModelName) -> Vec<Loss> {
+        let mut losses = Vec::new();
+        for alias in self.aliases_of(model) {
+            losses.push(Loss::new(LossKind::Aliases, without_model(&alias)));
+            losses.extend(privacy_loss(self.state, &alias, model, None));
+        }
+        let aliases = self.state.aliases.in_force();
+        match aliases.find(model.as_str()).filter(|to| *to != model && self.state.catalogue.contains_key(to))
+        {
+            Some(to) => losses.extend(privacy_loss(self.state, model.as_str(), model, Some(to))),
+            // Only colleagues have keys, and the operator does not know their settings.
+            None if !self.state.keys.keys.is_empty() => {
+                losses.push(Loss::new(LossKind::Aliases, without_model(model.as_str())));
+            }
+            None => {}
+        }
+        if aliases.named(model.as_str()).is_none_or(|to| to == model) {
+            losses.extend(
+                self.keys(
+                    |terms| terms.models.contains(model),
+                    &format!("are limited to {model}, and lose it"),
+                ),
+            );
+        }
+        losses
+    }
+
+    /// What stays behind when `name` goes from one model to another, with the aliases `after`.
+    fn of_move(&self, name: &str, (from, to): (&ModelName, &ModelName), after: &Aliases) -> Vec<Loss> {
+        if from == to {
+            return Vec::new();
+        }
+        let mut losses = Vec::from_iter(privacy_loss(self.state, name, from, Some(to)));
+
+        let before = self.state.aliases.in_force();
+        let allows = |terms: &KeyTerms, aliases: &Aliases, model: &ModelName| {
+            KeyModels::with_aliases(terms, aliases, |name| self.state.catalogue.contains_key(name))
+                .allow(model)
+        };
+        let refused = format!("may use {from} but not {to}, so they get 403 for {name}");
+        losses.extend(self.keys(|terms| allows(terms, &before, from) && !allows(terms, after, to), &refused));
+        let is_unlimited = |terms: &KeyTerms| {
+            terms.of_models.contains_key(from)
+                && !terms.of_models.contains_key(to)
+                && allows(terms, after, to)
+        };
+        losses.extend(self.keys(is_unlimited, &format!("have limits for {from}, and none for {to}")));
+
+        let [old, new] = [from, to].map(|model| self.state.placement.policy(model));
+        if MachineRole::ALL.into_iter().any(|role| !old.is_in_pool(role) && new.is_in_pool(role)) {
+            let pools: String = old.pools.iter().map(|role| format!(" --pool {role}")).collect();
+            let text = format!(
+                "{to} may run on more kinds of Mac than {from}: `pomona model place {to}{pools}` limits it too."
+            );
+            losses.push(Loss::new(LossKind::Pools, text));
+        }
+        if self.overrides(from) != Default::default() && self.overrides(from) != self.overrides(to) {
+            let text =
+                format!("The overrides of {from} do not apply to {to}: see `pomona model sampling {from}`.");
+            losses.push(Loss::new(LossKind::Overrides, text));
+        }
+        losses.extend(self.of_abilities(from, to));
+        losses.extend(self.jobs_of(from, true));
+        losses
+    }
+
+    fn of_abilities(&self, from: &ModelName, to: &ModelName) -> Option<Loss> {
+        let (old, new) = (self.state.catalogue.get(from)?, self.state.catalogue.get(to)?);
+        if let Some((before, now)) =
+            old.known_task().zip(new.known_task()).filter(|(before, now)| before != now)
+        {
+            return Some(Loss::new(
+                LossKind::Aliases,
+                format!("The task of {from} is {before}, and that of {to} is {now}."),
+            ));
+        }
+        let [before, now] =
+            [old, new].map(|model| self.usable_contexts.get(&model.name).copied().unwrap_or(model.context));
+        (now < before).then(|| {
+            let text = format!(
+                "{to} has {now} tokens of context instead of {before}. Invited agents keep the old figure, so a long \
+                 conversation is refused once, and then shortened: `pomona key rotate NAME` prints a new invitation."
+            );
+            Loss::new(LossKind::Context, text)
+        })
+    }
+
+    fn aliases_of(&self, model: &ModelName) -> Vec<String> {
+        let aliases = self.state.aliases.in_force().models.into_iter();
+        aliases.filter(|(_, target)| target == model).map(|(alias, _)| alias.into()).collect()
+    }
+
+    fn overrides(
+        &self,
+        model: &ModelName,
+    ) -> (pomona_common::SamplingDefaults, Option<pomona_common::Effort>) {
+        let set = self.state.sampling.current();
+        (SamplingOverrides::of(set, model), SamplingOverrides::effort_of(set, model))
+    }
+
+    fn keys(&self, is_affected: impl Fn(&KeyTerms) -> bool, effect: &str) -> Option<Loss> {
+        let affected = self.state.keys.keys.values().filter(|key| is_affected(&key.terms));
+        let names: Vec<String> = affected.map(|key| key.name.clone()).collect();
+        let text = format!("These keys {effect}: {}. `pomona key change` changes a key.", some_of(&names));
+        (!names.is_empty()).then(|| Loss::new(LossKind::Keys, text))
+    }
+
+    /// The unfinished jobs whose lines may mean this model. Most keep a model that stays, whatever its aliases do.
+    fn jobs_of(&self, model: &ModelName, model_stays: bool) -> impl Iterator<Item = Loss> {
+        let is_affected = move |job: &&ListedJob| {
+            job.status == "in_progress"
+                && job.model.as_ref().is_none_or(|own| own == model)
+                && !(model_stays && job.keeps_model)
+        };
+        self.jobs.iter().filter(is_affected).map(|ListedJob { id, owner, .. }| {
+            let text = format!(
+                "Job {id} of {owner} is unfinished, and its remaining lines may go to another model, or wait for one: \
+                 `pomona batch cancel {id}` stops it."
+            );
+            Loss::new(LossKind::Jobs, text)
+        })
+    }
+}
+
+/// The first loss of privacy if these aliases came into force.
+pub(in crate::admin) fn privacy_lost_with(state: &ClusterState, after: &Aliases) -> Option<Loss> {
+    let before = state.aliases.in_force();
+    let patterns = before.models.keys().chain(after.models.keys());
+    patterns.filter(|alias| before.models.get(alias) != after.models.get(alias)).find_map(|alias| {
+        let from = former_model(state, &before, alias.as_str())?;
+        let to = after.find(alias.as_str()).filter(|to| state.catalogue.contains_key(to));
+        let is_change = to.is_some() || state.catalogue.contains_key(&from);
+        privacy_loss(state, alias.as_str(), &from, to).filter(|_| is_change)
+    })
+}
+
+/// The model that clients have meant by a name which no model has. The alias `*` covers every new name, which says
+/// nothing of clients. A removed model's name keeps its mark of privacy.
+fn former_model(state: &ClusterState, aliases: &Aliases, name: &str) -> Option<ModelName> {
+    if state.catalogue.keys().any(|model| model.as_str() == name) {
+        return None;
+    }
+    let mut specific = aliases.clone();
+    specific.models.retain(|alias, _| alias.as_str() != "*" || name == "*");
+    let removed = || state.clouds.private.iter().find(|model| model.as_str().eq_ignore_ascii_case(name));
+    specific.find(name).or_else(removed).cloned()
+}
+
+/// Without a model, only `default` still answers: with one that the endpoint chooses.
+fn privacy_loss(state: &ClusterState, name: &str, from: &ModelName, to: Option<&ModelName>) -> Option<Loss> {
+    let is_open = |model: &&ModelName| !state.clouds.is_private(model);
+    let chats = state.catalogue.values().filter(|model| model.task().is_chat() && name == DEFAULT_ALIAS);
+    let to = match to {
+        Some(to) => Some(to).filter(is_open),
+        None => chats.map(|model| &model.name).find(is_open),
+    };
+    let to = to.filter(|_| state.clouds.is_private(from))?;
+    let remedy = if state.catalogue.contains_key(to) {
+        format!("`pomona cloud private {to}` prevents that")
+    } else {
+        "pull it under a new name, make it private, and move the alias".to_owned()
+    };
+    let text = format!(
+        "{from} is private, and {to} is not, so prompts for {name} may reach rented Macs and clouds: {remedy}."
+    );
+    Some(Loss::new(LossKind::Privacy, text))
+}
+
+fn without_model(name: &str) -> String {
+    let effect = if name == DEFAULT_ALIAS { "get the endpoint's choice" } else { "get 404" };
+    format!(
+        "Clients that ask for {name} {effect}: `pomona model alias {} MODEL` gives them a model.",
+        shell_word(name)
+    )
+}
