@@ -24,7 +24,7 @@ use crate::WireError;
 /// | 22 | 64868c94 | skipped numbers of coordinators (`Command::SkipCoordinatorNumbers`); between coordinators, the calls that ask whether one is retired, or has a quorum (`REMOVAL_CODE`, `QUORUM_CODE`) |
 /// | 23 | 24ce4933, 07cd7533 | uses of models that a wrong clock dated (`Command::CapUses`), prolonged keys (`ProlongKey`) |
 /// | 24 | d0a97ee8 | weights that are not public (`Command::MarkUnpublished`); the ends of earlier epochs |
-/// | 25 | COMMIT25 | removed models that keep their pools (`Command::RetireModel`) |
+/// | 25 | 4d3a4d1c | removed models that keep their pools (`Command::RetireModel`) |
 pub const VERSION: u8 = 25;
 /// Oldest version of a coordinator that gets a session. Values that need no later one carry it.
 pub const OLDEST_PEER: u8 = 23;
