@@ -4,6 +4,27 @@ import { copyButton } from "./copy.js";
 import { h } from "./dom.js";
 import { count, duration, number, sentence, time, words } from "./format.js";
 
+/** Labels of the actions that run. A label outlasts its element, which a redraw may reuse. @type {Set<string>} */
+const running = new Set();
+
+// The first click of a double click may put another button under the pointer: Stop for Send, Undo drain for Drain.
+addEventListener("click", (event) => {
+  if (event.detail < 2 || !(event.target instanceof HTMLButtonElement)) return;
+  event.preventDefault();
+  event.stopPropagation();
+}, { capture: true });
+
+/** Runs an action, unless one with this label still runs. @param {string} label @param {() => unknown} action */
+export async function once(label, action) {
+  if (running.has(label)) return;
+  running.add(label);
+  try {
+    await action();
+  } finally {
+    running.delete(label);
+  }
+}
+
 /** @param {...Child} text */
 export const hint = (...text) => h("p", { class: "hint" }, text);
 
@@ -16,8 +37,11 @@ export const badge = (word, tone) => h("span", { class: `badge ${tone}` }, word)
  * @param {string} [kind]
  * @returns {(text: string, onclick: (() => unknown) | null, subject?: string) => VNode} Without `onclick` it submits.
  */
-const buttonOf = (kind) => (text, onclick, subject) =>
-  h("button", { class: kind, type: onclick && "button", onclick, "aria-label": subject && `${text} ${subject}` }, text);
+const buttonOf = (kind) => (text, onclick, subject) => {
+  const label = subject && `${text} ${subject}`;
+  const action = onclick && { type: "button", onclick: () => once(label ?? text, onclick) };
+  return h("button", { class: kind, "aria-label": label, ...action }, text);
+};
 
 export const button = buttonOf();
 export const primary = buttonOf("primary");
@@ -90,7 +114,9 @@ export function form(submit, ...children) {
   const onsubmit = (event) => {
     event.preventDefault();
     const form = /** @type {HTMLFormElement} */ (event.target);
-    submit(Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()])), form);
+    const values = Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()]));
+    const submitter = form.querySelector("button:not([type])");
+    once(submitter?.ariaLabel ?? submitter?.textContent ?? "", () => submit(values, form));
   };
   return h("form", { onsubmit }, children);
 }

@@ -72,7 +72,7 @@ const titleOf = ({ input, lines }) => input ?? `Job of ${count(lines, "request")
 function cancel(job) {
   const title = titleOf(job);
   if (!confirm(`Cancel ${title}? Its finished lines keep their results, and the others will not run.`)) return;
-  report(admin("POST", `batches/${job.id}/cancellation`), `Cancelled ${title}.`);
+  return report(admin("POST", `batches/${job.id}/cancellation`), `Cancelled ${title}.`);
 }
 
 /** @param {BatchJob} job @param {number} nowS */

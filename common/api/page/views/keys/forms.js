@@ -140,7 +140,7 @@ function revoke({ id, name }) {
     forget();
     return reply;
   });
-  report(revoked, (reply) => `Revoked the key ${name}.${warning}${unconfirmedNote(reply, "it")}`);
+  return report(revoked, (reply) => `Revoked the key ${name}.${warning}${unconfirmedNote(reply, "it")}`);
 }
 
 /** @param {Withdrawal} reply @param {string} what */

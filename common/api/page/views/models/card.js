@@ -6,7 +6,7 @@ import { h } from "../../dom.js";
 import { count, size } from "../../format.js";
 import { changed, macOf, poll, report, SLOW_POLL_INTERVAL_MS } from "../../state.js";
 import { clusterStatus } from "../../status.js";
-import { badge, button, danger, disclosure, field, form, hint, table, withCode } from "../../widgets.js";
+import { badge, button, danger, disclosure, field, form, hint, once, table, withCode } from "../../widgets.js";
 import { acceptLosses } from "./losses.js";
 import { bar, tokens } from "./pull.js";
 
@@ -90,8 +90,9 @@ function onItsWay(model, mac) {
 function aliases(model) {
   const all = Object.entries(poll("aliases", SLOW_POLL_INTERVAL_MS).value?.aliases ?? {});
   const chips = all.filter(([, target]) => target === model).map(([alias]) => {
-    const onclick = () => report(setAlias(alias, null), (isSet) => isSet ? `The alias ${alias} is gone.` : "");
-    const remove = h("button", { type: "button", onclick, "aria-label": `Remove the alias ${alias}` }, "×");
+    const unset = () => report(setAlias(alias, null), (isSet) => isSet ? `The alias ${alias} is gone.` : "");
+    const label = `Remove the alias ${alias}`;
+    const remove = h("button", { type: "button", onclick: () => once(label, unset), "aria-label": label }, "×");
     return h("li", { key: alias }, alias, mayAlias() && remove);
   });
   return chips.length > 0 && h("ul", { class: "aliases", "aria-label": "Aliases" }, chips);
