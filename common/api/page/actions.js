@@ -83,7 +83,7 @@ async function remove(mac) {
 export const wayBack = ({ coordinator }) =>
   coordinator === undefined
     ? "With a new token it joins as a new Mac."
-    : 'Its coordinator stays in the cluster. To add the Mac again, run "pomona doctor" on it and follow the advice.';
+    : "Its coordinator stays in the cluster. To add the Mac again, run `pomona doctor` on it and follow the advice.";
 
 /** Lines for a question, about the models that would leave the cluster with a Mac. @param {Mac} mac */
 const modelLosses = ({ id }) =>

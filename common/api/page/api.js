@@ -16,6 +16,8 @@ export class Refusal extends Error {
 /** @returns {Record<string, string>} */
 export const credentials = () => JSON.parse(sessionStorage.getItem(CREDENTIALS_ITEM) ?? "{}");
 
+export const hasCredentials = () => Object.keys(credentials()).length > 0;
+
 /** @param {Record<string, string>} headers */
 export function setCredentials(headers) {
   sessionStorage.setItem(CREDENTIALS_ITEM, JSON.stringify(headers));
@@ -58,4 +60,8 @@ export async function* events(response) {
 }
 
 /** @param {unknown} error */
-export const messageOf = (error) => error instanceof Error ? error.message : String(error);
+export function messageOf(error) {
+  // `fetch` reports every failure of the network with this type, in each browser's own words.
+  if (error instanceof TypeError) return "Pomona does not answer";
+  return error instanceof Error ? error.message : String(error);
+}

@@ -68,4 +68,4 @@ export const words = (identifier) => identifier.replaceAll("_", " ").toLowerCase
  * @param {string} message
  */
 export const sentence = (message) =>
-  message.replace(/^(it|its|no|the|this) /, (word) => word[0].toUpperCase() + word.slice(1)).replaceAll("`", "") + ".";
+  message.replace(/^(it|its|no|the|this) /, (word) => word[0].toUpperCase() + word.slice(1)) + ".";

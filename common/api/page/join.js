@@ -24,9 +24,7 @@ export const addMac = () =>
       h("a", { class: "button", href: "#macs" }, "Close"),
     ),
     h("div", {}, arrival()),
-    hint(
-      withCode("If you can reach it with ssh, `pomona node add USER@HOST` installs, joins and starts it in one step."),
-    ),
+    hint("If you can reach it with ssh, `pomona node add USER@HOST` installs, joins and starts it in one step."),
   );
 
 /** @param {Record<string, string>} values */
@@ -59,9 +57,7 @@ function arrival() {
     hint("Paste this on the new Mac within ten minutes. The token admits one machine."),
     copyable(`pomona join ${token} --coordinator ${address} --service`, "the command"),
     coordinator.startsWith("127.") &&
-    hint(
-      withCode("This coordinator listens on loopback. Run `pomona listen` on its machine to let other machines in."),
-    ),
+    hint("This coordinator listens on loopback. Run `pomona listen` on its machine to let other machines in."),
     h("p", {}, badge("waiting", "warn"), ` ${name} has not reported yet.`),
   ];
 }

@@ -1,7 +1,7 @@
 // Signs in, follows the endpoint's events, and draws the chosen view.
 
 import { identity } from "./access.js";
-import { credentials, events, messageOf, PREFIX, Refusal, request, setCredentials } from "./api.js";
+import { credentials, events, hasCredentials, messageOf, PREFIX, Refusal, request, setCredentials } from "./api.js";
 import { h, patch } from "./dom.js";
 import { changed, receive, report, state } from "./state.js";
 import { activity } from "./views/activity.js";
@@ -10,7 +10,7 @@ import { keys } from "./views/keys.js";
 import { macs } from "./views/macs.js";
 import { models } from "./views/models.js";
 import { overview } from "./views/overview.js";
-import { badge, field, form, hint, panel, primary } from "./widgets.js";
+import { badge, field, form, hint, panel, primary, withCode } from "./widgets.js";
 
 const VIEWS = Object.entries({ overview, macs, models, chat, activity, keys });
 /** Where bookmarks of 0.2.0 and 0.3.0 lead. */
@@ -52,7 +52,7 @@ tabs.onmessage = ({ data }) => {
   if (!authorization && (!own || data.isNew)) signIn({ [SESSION_HEADER]: data.token });
 };
 // A link brings its own session, or says why it has none.
-if (Object.keys(credentials()).length === 0 && !location.hash.includes("secret=")) tabs.postMessage({});
+if (!hasCredentials() && !location.hash.includes("secret=")) tabs.postMessage({});
 await navigate();
 follow();
 
@@ -82,6 +82,18 @@ function signIn(credentials) {
   follow();
 }
 
+/** The endpoint may still admit a guest. @param {string} notice */
+function becomeGuest(notice) {
+  signIn({});
+  state.notice = notice;
+  forgetCluster();
+}
+
+function forgetCluster() {
+  Object.assign(state, { endpoint: null, macs: [], problem: "" });
+  changed();
+}
+
 async function follow() {
   connection.abort();
   clearTimeout(timer);
@@ -97,12 +109,8 @@ async function follow() {
     if (signal.aborted) return;
     clearTimeout(timer);
     if (error instanceof Refusal && error.status === 401) {
-      // The endpoint may still admit a guest.
-      if (Object.keys(credentials()).length > 0) timer = setTimeout(follow);
-      setCredentials({});
-      Object.assign(state, { endpoint: null, macs: [], problem: "", notice: error.message });
-      changed();
-      return;
+      // A refused guest gets the form to sign in, below the reason for which the credentials were refused.
+      return hasCredentials() ? becomeGuest(error.message) : forgetCluster();
     }
     state.isConnected = false;
     state.problem = `Not live: ${messageOf(error)}. Trying again.`;
@@ -149,8 +157,8 @@ function draw() {
       "main",
       { key: `${current}/${subpath}`, class: `view-${current}` },
       h("h1", {}, view.title?.(subpath) ?? view.label),
-      h("p", { role: "alert" }, problem),
-      h("p", { role: "status" }, notice),
+      h("p", { role: "alert" }, withCode(problem)),
+      h("p", { role: "status" }, withCode(notice)),
       endpoint && isOpen(view.openTo, endpoint) ? view.render(endpoint, subpath) : closedView(view),
     ),
   ]);
@@ -174,7 +182,7 @@ function isOpen(openTo, { is_operator, key }) {
 
 /** Asks only a viewer without credentials to sign in. @param {View} view */
 function closedView(view) {
-  if (!state.endpoint && Object.keys(credentials()).length > 0) return hint("Loading…");
+  if (!state.endpoint && hasCredentials()) return hint("Loading…");
   if (!state.endpoint?.key) return signInForm(view);
   return panel(
     "Not open to API keys",

@@ -4,7 +4,7 @@ import { identity } from "./access.js";
 import { h } from "./dom.js";
 import { sentence, size } from "./format.js";
 import { poll, SLOW_POLL_INTERVAL_MS, state } from "./state.js";
-import { badge } from "./widgets.js";
+import { badge, withCode } from "./widgets.js";
 
 /** Needs a session. */
 export const clusterStatus = () => poll("status", SLOW_POLL_INTERVAL_MS).value;
@@ -19,7 +19,7 @@ export const visibleMacs = () =>
 export function warnings() {
   const { not_ready = [], last_copies = [] } = clusterStatus() ?? {};
   const lines = [
-    ...not_ready.map((reason) => h("p", {}, badge("not ready", "bad"), " ", sentence(reason))),
+    ...not_ready.map((reason) => h("p", {}, badge("not ready", "bad"), " ", withCode(sentence(reason)))),
     ...last_copies.map(lastCopy),
   ];
   return lines.length > 0 && h("section", { class: "card", "aria-label": "Warnings" }, lines);
@@ -32,5 +32,5 @@ function lastCopy({ model, bytes, nodes, copying_to, blocked }) {
     return h("p", {}, badge("copying", "warn"), ` ${where}, and is being copied to ${copying_to}.`);
   }
   const why = blocked ? `, and is not being copied: ${blocked}` : "";
-  return h("p", {}, badge("at risk", "bad"), " ", sentence(where + why));
+  return h("p", {}, badge("at risk", "bad"), " ", withCode(sentence(where + why)));
 }

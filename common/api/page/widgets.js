@@ -26,7 +26,7 @@ export async function once(label, action) {
 }
 
 /** @param {...Child} text */
-export const hint = (...text) => h("p", { class: "hint" }, text);
+export const hint = (...text) => h("p", { class: "hint" }, text.map(withCode));
 
 export const noModel = () => hint("There is no model yet: ", h("a", { href: "#models" }, "add one"), ".");
 
@@ -85,8 +85,9 @@ export function prefillGauge({ done, tokens, left_ms }, isShort) {
   return gauge(`Prefill: ${Math.floor(100 * done / (tokens || 1))} %${length}${left}`, done, tokens);
 }
 
-/** A message of the API, with the commands that it quotes in backticks as code. @param {string} message */
-export const withCode = (message) => message.split("`").map((part, nth) => nth % 2 ? h("code", {}, part) : part);
+/** Turns what a text quotes in backticks, as the API's messages do, into code. @param {Child} text @returns {Child} */
+export const withCode = (text) =>
+  typeof text === "string" ? text.split(/`([^`]+)`/).map((part, nth) => nth % 2 ? h("code", {}, part) : part) : text;
 
 /** @param {string} text @param {boolean} isOpen @param {() => unknown} onclick @param {string} [subject] */
 export const disclosure = (text, isOpen, onclick, subject) =>

@@ -5,7 +5,7 @@ import { h } from "../dom.js";
 import { number } from "../format.js";
 import { clusterStatus } from "../status.js";
 import { changed, state } from "../state.js";
-import { badge, choice, copyable, hint, noModel } from "../widgets.js";
+import { badge, choice, copyable, hint, noModel, withCode } from "../widgets.js";
 import { needsRoot, ROOT_FILE, rootCard } from "./connect/root.js";
 
 const manual = await (await fetch("page/files/clients.md")).text();
@@ -51,7 +51,7 @@ export function connect(endpoint) {
     "section",
     { class: "card" },
     h("h3", {}, label, " ", state.isConnected ? readiness : badge("unreachable", "bad")),
-    h("div", {}, not_ready.map((reason) => h("p", {}, reason))),
+    h("div", {}, not_ready.map((reason) => h("p", {}, withCode(reason)))),
     copyable(`${origin}/v1`, "the base URL"),
     hint(
       label === "This Mac" && "For editors and agents: their requests run on this Mac first. ",

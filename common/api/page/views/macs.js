@@ -14,7 +14,7 @@ const ADD = "add";
 const COLUMNS = ["Mac", "State", "Power", "Memory", "Free disk", "Version", "Lease left"];
 /** @type {Record<string, string>} */
 const RESTRICTIONS = {
-  node: "This Mac has no operator grant: you can drain it and set its power budget. pomona operator add grants more.",
+  node: "This Mac has no operator grant: you can drain it and set its power budget. `pomona operator add` grants more.",
   rented: "A rented Mac sees only itself. You can drain it and set its power budget.",
 };
 

@@ -6,7 +6,7 @@ import { lineChart } from "../../charts.js";
 import { h } from "../../dom.js";
 import { count, number, sentence, time, words } from "../../format.js";
 import { nameOf, poll, report, state } from "../../state.js";
-import { badge, button, empty, hint, table } from "../../widgets.js";
+import { badge, button, empty, hint, table, withCode } from "../../widgets.js";
 import { more } from "./more.js";
 
 /** @typedef {{atS: number, names: string[], what: Child, why: Child}} Entry */
@@ -22,7 +22,9 @@ export function eventTable(limit, mac) {
     ...(plans.value?.history ?? []).flatMap(placements),
     ...state.moves.map(movedAnswer),
   ].filter(({ names }) => !mac || names.includes(mac.name)).sort((a, b) => b.atS - a.atS);
-  const rows = entries.slice(0, limit).map(({ atS, names, what, why }) => [time(atS), names.join(" to "), what, why]);
+  const rows = entries.slice(0, limit).map((
+    { atS, names, what, why },
+  ) => [time(atS), names.join(" to "), what, withCode(why)]);
   const error = shedding.error ?? gates.error ?? plans.error;
   const none = !error && empty("No event so far", "Shedding, gates, placements and answers that move are listed here.");
   return h(
@@ -101,5 +103,5 @@ function evidence({ gate, reason, samples }, endS, rules) {
   const points = samples.map(({ ago_s, value }, nth) => [endS - ago_s, isCount ? nth + 1 : value]);
   // Samples have no fixed step, so no pause between them breaks the line.
   const axes = { startS: endS - spanS, endS, stepS: Infinity, format, limit: rule?.trips_above, tone: "interactive" };
-  return [reason, lineChart(`Readings of the ${words(gate)} gate`, points, axes)];
+  return [withCode(reason), lineChart(`Readings of the ${words(gate)} gate`, points, axes)];
 }

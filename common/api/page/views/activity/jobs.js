@@ -28,7 +28,7 @@ export function jobTable(limit, { now_s }) {
     "form",
     { class: "price", onsubmit: (event) => event.preventDefault() },
     field("Price of a kWh", { type: "number", min: 0, step: "any", value: price, onchange: setPrice }),
-    hint(withCode("Cost is the measured energy of your own Macs at this price. `pomona report` adds rent.")),
+    hint("Cost is the measured energy of your own Macs at this price. `pomona report` adds rent."),
   );
   return [table("Jobs", COLUMNS, rows, ""), more(limit, jobs.length, "jobs"), priceForm];
 }

@@ -2,7 +2,7 @@
 
 import { h } from "../../dom.js";
 import { count, latency, number, sentence } from "../../format.js";
-import { prefillGauge } from "../../widgets.js";
+import { prefillGauge, withCode } from "../../widgets.js";
 import { answerLast } from "./answer.js";
 import { modelOf } from "./conversation.js";
 import { copyButton } from "../../copy.js";
@@ -39,7 +39,7 @@ export function messages(conversation, turn, models) {
       answer.reasoning && reasoning(answer),
       markdown(turn, answer.text),
       isRunning && !answer.text && !answer.reasoning && waiting(answer),
-      answer.error && h("p", { class: "note bad" }, sentence(answer.error.replace(/\.$/, ""))),
+      answer.error && h("p", { class: "note bad" }, withCode(sentence(answer.error.replace(/\.$/, "")))),
       [ENDINGS[answer.state], unseen].map((note) => note && h("p", { class: "note" }, note)),
       h(
         "div",

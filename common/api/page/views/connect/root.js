@@ -4,7 +4,7 @@ import { messageOf, request } from "../../api.js";
 import { h } from "../../dom.js";
 import { sentence } from "../../format.js";
 import { changed, SLOW_POLL_INTERVAL_MS } from "../../state.js";
-import { copyable, hint, withCode } from "../../widgets.js";
+import { copyable, hint } from "../../widgets.js";
 
 export const ROOT_FILE = "pomona.crt";
 
@@ -25,14 +25,14 @@ export function rootCard(lines) {
   if (!root && dueMs <= performance.now()) load();
   const title = h("h3", {}, "Root certificate");
   const props = { class: "card", "aria-label": "Root certificate" };
-  if (!root) return h("section", props, title, hint(problem ? withCode(sentence(problem)) : "Loading…"));
+  if (!root) return h("section", props, title, hint(problem ? sentence(problem) : "Loading…"));
   const href = `data:application/x-pem-file,${encodeURIComponent(root.certificate)}`;
   return h(
     "section",
     props,
     title,
     h("div", { class: "actions" }, h("a", { class: "button", href, download: ROOT_FILE }, `Download ${ROOT_FILE}`)),
-    hint(withCode("The SHA-256 of its public key, to compare with `pomona tls root` on a Mac of the cluster:")),
+    hint("The SHA-256 of its public key, to compare with `pomona tls root` on a Mac of the cluster:"),
     copyable(root.fingerprint, "the fingerprint"),
     hint("Trust it for one command at a time:"),
     copyable(lines, "the commands that trust it"),

@@ -5,7 +5,7 @@ import { copyButton } from "../../copy.js";
 import { h } from "../../dom.js";
 import { changed, poll, report } from "../../state.js";
 import { clusterStatus } from "../../status.js";
-import { button, choice, copyable, danger, field, form, hint, panel, primary, withCode } from "../../widgets.js";
+import { button, choice, copyable, danger, field, form, hint, panel, primary } from "../../widgets.js";
 
 const ANY = "any";
 const DEFAULT_GRACE_HOURS = 24;
@@ -48,7 +48,7 @@ const invitation = ({ block, notes }) => [
     h("div", { class: "actions" }, copyButton(block, "the invitation", "the invitation")),
     h("details", {}, h("summary", {}, "Show the block"), h("div", { class: "code" }, h("pre", {}, block))),
   ],
-  notes.map((note) => hint(withCode(note))),
+  notes.map((note) => hint(note)),
 ];
 
 /** Shows a secret at once, and its invitation when that arrives. @param {Issued} key */
@@ -77,7 +77,7 @@ export const creation = (models) =>
       field("Expires in days", { name: "days", type: "number", min: 1, max: 36_500 }),
       primary("Create key", null),
     ),
-    hint(withCode("An empty field means no limit. For pools and limits by model, use `pomona key change`.")),
+    hint("An empty field means no limit. For pools and limits by model, use `pomona key change`."),
   );
 
 /** @param {Record<string, string>} values */

@@ -5,7 +5,7 @@ import { barChart, stepsWithData } from "../../charts.js";
 import { h } from "../../dom.js";
 import { compact, energy, midnight, number, sentence } from "../../format.js";
 import { bucketTokens, poll, SLOW_POLL_INTERVAL_MS } from "../../state.js";
-import { gauge, hint, stat, table, withCode } from "../../widgets.js";
+import { gauge, hint, stat, table } from "../../widgets.js";
 import { keyName } from "./names.js";
 
 const DAYS = 30;
@@ -65,7 +65,7 @@ export function month() {
       h("h2", {}, "This month without a key, by sender"),
       totalsTable("Senders", "Sender", senders, ""),
     ],
-    hint(withCode("`pomona report` adds models, machines, rent and your prices.")),
+    hint("`pomona report` adds models, machines, rent and your prices."),
   ];
 }
 

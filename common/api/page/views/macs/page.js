@@ -6,7 +6,7 @@ import { h } from "../../dom.js";
 import { duration, number, size, time, words } from "../../format.js";
 import { poll, SLOW_POLL_INTERVAL_MS, state, total } from "../../state.js";
 import { visibleMacs } from "../../status.js";
-import { badge, condition, empty, facts, gauge, hint, panel, prefillGauge } from "../../widgets.js";
+import { badge, condition, empty, facts, gauge, hint, panel, prefillGauge, withCode } from "../../widgets.js";
 import { eventTable } from "../activity/events.js";
 import { historyCharts } from "./history.js";
 import { areMacsKnown, memoryGauge, powerGauge } from "./parts.js";
@@ -28,7 +28,12 @@ export function macPage(id, nowS) {
   if (!mac) return h("div", { class: "card", key: "missing" }, missing(id));
   const [word, tone, reason] = condition(mac);
   return [
-    h("div", { class: "mac-bar" }, h("p", {}, badge(word, tone), " ", reason), availabilityActions(mac, nowS)),
+    h(
+      "div",
+      { class: "mac-bar" },
+      h("p", {}, badge(word, tone), " ", withCode(reason)),
+      availabilityActions(mac, nowS),
+    ),
     approval(mac),
     h("div", { class: "grid" }, machine(mac), readings(mac), models(mac)),
     historyCharts(mac, nowS),

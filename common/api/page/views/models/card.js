@@ -71,7 +71,7 @@ function machines({ name: model, holders }) {
     h(
       "div",
       { key: node },
-      h("a", { href: `#macs/${node}`, title: reason }, name),
+      h("a", { href: `#macs/${node}`, title: reason.replaceAll("`", '"') }, name),
       " ",
       loaded ? badge("loaded", "good") : loaded === null ? badge("away", "") : onItsWay(model, macOf(node)),
     )

@@ -74,7 +74,7 @@ export function chooser(pull, known) {
       "p",
       {},
       badge("no hub", "warn"),
-      ` The hub cannot be searched (${results.hub_error}), so only built-in models are shown.`,
+      withCode(` The hub cannot be searched (${results.hub_error}), so only built-in models are shown.`),
     ),
     results && h("div", { class: "results", "aria-busy": String(isRunning) }, list(results, known, isBusy)),
     form(
@@ -132,7 +132,7 @@ function list({ models, machines, is_cluster }, known, isBusy) {
 /** @param {Found} model */
 function about(model) {
   const tags = [...model.for, model.downloads !== null && `${compact(model.downloads)} downloads`];
-  return [h("h3", {}, model.name), hint(withCode(model.note ?? "")), hint(tags.filter(Boolean).join(" · "))];
+  return [h("h3", {}, model.name), hint(model.note), hint(tags.filter(Boolean).join(" · "))];
 }
 
 /** @param {Found} model @param {Machines[]} machines */

@@ -38,7 +38,7 @@ export const bar = (label, { done = 0, total }) =>
   h(
     "label",
     { class: "bar" },
-    total ? `${label}, ${size(done)} of ${size(total)}` : label,
+    h("span", {}, withCode(total ? `${label}, ${size(done)} of ${size(total)}` : label)),
     h("progress", total ? { max: total, value: done } : {}),
   );
 

@@ -3,7 +3,7 @@
 import { h } from "../../dom.js";
 import { macOf, poll, SLOW_POLL_INTERVAL_MS } from "../../state.js";
 import { warnings } from "../../status.js";
-import { badge, panel, withCode } from "../../widgets.js";
+import { badge, hint, panel, withCode } from "../../widgets.js";
 import { macLink } from "../macs/parts.js";
 
 /** More would push the map off the first screen. */
@@ -31,7 +31,7 @@ function row({ severity, node, problem, remedy }) {
     "li",
     {},
     badge(severity === "bad" ? "urgent" : "warning", severity),
-    h("div", {}, h("b", {}, withCode(problem)), h("p", { class: "hint" }, withCode(remedy))),
+    h("div", {}, h("b", {}, withCode(problem)), hint(remedy)),
     mac && macLink(mac),
   );
 }

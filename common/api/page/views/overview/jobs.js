@@ -29,7 +29,7 @@ function row(job, nowS) {
   return [
     [h("b", {}, job.input ?? `Job of ${count(job.lines, "request")}`), hint(job.owner)],
     gauge(`${number(done)} of ${number(job.lines)}`, done, job.lines, "batch"),
-    [end(job, nowS), job.end_warning && hint(badge("warning", "warn"), " ", withCode(job.end_warning))],
+    [end(job, nowS), job.end_warning && hint(badge("warning", "warn"), " ", job.end_warning)],
   ];
 }
 
