@@ -30,6 +30,9 @@ export function identity() {
   return lastKnown;
 }
 
+/** Why the page is not live, if it is not. A rented Mac is always refused the overview, which is no outage. */
+export const outage = () => identity()?.role === "rented" && state.isConnected ? "" : state.problem;
+
 /**
  * Whether the viewer may call a route: for the given Mac, or else for any.
  * @param {string} method @param {string} path As the admin API declares it. @param {Mac} [mac]

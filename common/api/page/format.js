@@ -48,7 +48,8 @@ export function time(atS) {
 
 /** @param {number} seconds */
 export function duration(seconds) {
-  const minutes = Math.max(0, Math.floor(seconds / 60));
+  if (seconds < 60) return `${Math.max(0, Math.floor(seconds))} s`;
+  const minutes = Math.floor(seconds / 60);
   const hours = Math.floor(minutes / 60);
   if (hours >= 48) return `${Math.floor(hours / 24)} d ${hours % 24} h`;
   return hours === 0 ? `${minutes} min` : `${hours} h ${minutes % 60} min`;

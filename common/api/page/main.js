@@ -1,6 +1,6 @@
 // Signs in, follows the endpoint's events, and draws the chosen view.
 
-import { identity } from "./access.js";
+import { identity, outage } from "./access.js";
 import { credentials, events, hasCredentials, messageOf, PREFIX, Refusal, request, setCredentials } from "./api.js";
 import { h, patch } from "./dom.js";
 import { changed, receive, report, state } from "./state.js";
@@ -134,8 +134,7 @@ function draw() {
   frame = 0;
   const { endpoint, notice } = state;
   const role = identity()?.role ?? "";
-  // A rented Mac is always refused the overview, which is no outage.
-  const problem = role === "rented" && state.isConnected ? "" : state.problem;
+  const problem = outage();
   const [chosen, subpath] = route();
   const [current, view] = VIEWS.find(([name]) => name === chosen) ?? VIEWS[0];
   const offered = VIEWS.filter(([, { openTo }]) => !endpoint?.key || isOpen(openTo, endpoint));
@@ -155,7 +154,7 @@ function draw() {
     ),
     h(
       "main",
-      { key: `${current}/${subpath}`, class: `view-${current}` },
+      { key: `${current}/${subpath}`, class: `view-${current}`, "data-stale": Boolean(problem) },
       h("h1", {}, view.title?.(subpath) ?? view.label),
       h("p", { role: "alert" }, withCode(problem)),
       h("p", { role: "status" }, withCode(notice)),

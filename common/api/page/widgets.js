@@ -1,5 +1,6 @@
 // Parts that several views use.
 
+import { outage } from "./access.js";
 import { copyButton } from "./copy.js";
 import { h } from "./dom.js";
 import { count, duration, number, sentence, time, words } from "./format.js";
@@ -156,6 +157,8 @@ const TONES = {
  * @returns {[string, string, string]}
  */
 export function condition({ state, state_reason, presence, stopped, refused, declines, availability }) {
+  if (outage()) return ["unknown", "", ""];
+
   const name = state ?? presence;
   const reason = state_reason ? sentence(state_reason) : "";
   const hasDeadline = name === "draining" && typeof availability === "object";

@@ -57,7 +57,7 @@ function summary(all) {
   return [
     count(all.length, "Mac"),
     rented > 0 && `${number(rented)} rented`,
-    watts !== null && `${number(watts, "W")} now`,
+    watts !== null && number(watts, "W"),
   ].filter(Boolean).join(" · ");
 }
 

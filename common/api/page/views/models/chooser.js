@@ -34,9 +34,9 @@ const query = { words: "", purpose: "" };
 let search = { key: "", isRunning: false };
 let running = new AbortController();
 
-/** Searches again when the query has changed, or a machine has come or gone. */
+/** Searches again when the query has changed, or a machine or the endpoint has come or gone. */
 function refresh() {
-  const key = JSON.stringify([query, state.macs.filter(({ report }) => report).length]);
+  const key = JSON.stringify([query, state.isConnected, state.macs.filter(({ report }) => report).length]);
   if (key === search.key) return;
   running.abort();
   const { signal } = running = new AbortController();

@@ -14,6 +14,8 @@ export const tokens = (amount) => amount < 10_000 ? number(amount) : `${number(M
 let isWatched = false;
 /** The outcome that the viewer has dismissed. */
 let dismissed = "";
+/** The model of the last pull, once the cluster has listed it. @type {string | null} */
+let listed = null;
 
 /** @param {string} model */
 export function start(model) {
@@ -22,6 +24,7 @@ export function start(model) {
     dismissed = "";
     await request("POST", `page/pulls/${encodeURIComponent(model)}`);
     isWatched = true;
+    listed = null;
   };
   return report(begin(), "");
 }
@@ -44,7 +47,10 @@ export const bar = (label, { done = 0, total }) =>
 
 /** @param {Pull} pull @param {string[]} known The cluster's models. */
 export function pullState(pull, known) {
-  isWatched ||= pull.is_running;
+  if (pull.is_running) [isWatched, listed] = [true, null];
+  else if (known.includes(pull.model ?? "")) listed = pull.model;
+  // The model has been removed since.
+  else if (listed === pull.model) isWatched = false;
   // A failure also concerns a viewer who comes back later.
   if (!isWatched && (!pull.error || dismissed === JSON.stringify(pull))) return null;
   const content = pull.is_running

@@ -1,6 +1,6 @@
 // The live map: where requests come from on the left, the rack on the right, and the answers between them.
 
-import { may } from "../../access.js";
+import { may, outage } from "../../access.js";
 import { h } from "../../dom.js";
 import { count, number, shortNames } from "../../format.js";
 import { changed, state, total, totalWatts } from "../../state.js";
@@ -31,7 +31,7 @@ export function map(nowS) {
   return h(
     "section",
     { class: "card", "aria-label": "Map" },
-    h("h2", {}, "Live", h("span", { class: "hint" }, summary())),
+    h("h2", {}, outage() ? "Last known" : "Live", h("span", { class: "hint" }, summary())),
     h(
       "div",
       { class: "map" },
