@@ -29,7 +29,7 @@ export async function once(label, action) {
 /** @param {...Child} text */
 export const hint = (...text) => h("p", { class: "hint" }, text.map(withCode));
 
-export const noModel = () => hint("There is no model yet: ", h("a", { href: "#models" }, "add one"), ".");
+export const noModel = () => hint("There is no chat model: ", h("a", { href: "#models" }, "add one"), ".");
 
 /** @param {string} word @param {string} tone */
 export const badge = (word, tone) => h("span", { class: `badge ${tone}` }, word);

@@ -1,5 +1,5 @@
 import { h } from "../dom.js";
-import { empty, hint, noModel } from "../widgets.js";
+import { empty, hint } from "../widgets.js";
 import { composer } from "./chat/composer.js";
 import { conversationOf } from "./chat/conversation.js";
 import { attach } from "./chat/images.js";
@@ -28,7 +28,7 @@ export const chat = {
         turns.map((turn) => messages(conversation, turn, endpoint.models)),
       ),
       turns.length === 0 && welcome(endpoint),
-      composer(conversation, endpoint.models),
+      composer(conversation, endpoint),
     );
   },
 };
@@ -43,7 +43,7 @@ function takesFiles(event) {
 
 /** @param {Endpoint} endpoint */
 const welcome = ({ models }) =>
-  models.length === 0 ? empty("Nothing to chat with", noModel()) : empty(
+  models.length === 0 ? empty("Nothing to chat with") : empty(
     "Ask your Macs anything",
     hint("Write a message, or drop in a screenshot. The chat is saved in this browser."),
   );

@@ -31,8 +31,9 @@ export function send(conversation, model) {
   // The clock may have been set back, and two tabs may send at once.
   const order = Math.max(Date.now(), (parseInt(turns.at(-1)?.id ?? "") || 0) + 1);
   const id = `${order} ${Math.random()}`;
-  Object.assign(conversation, { draft: { text: "", images: [] }, problem: "" });
   commit(conversation, { kind: "prompt", id, value: { ...draft, text: draft.text.trim() } });
+  Object.assign(draft, { text: "", images: [] });
+  conversation.problem = "";
   answerLast(conversation, model);
   return true;
 }

@@ -2,6 +2,7 @@
 
 import { h } from "../../dom.js";
 import { changed } from "../../state.js";
+import { hint, noModel } from "../../widgets.js";
 import { send } from "./answer.js";
 import { commit, modelOf } from "./conversation.js";
 import { attach, IMAGE_TYPES, visionWarning } from "./images.js";
@@ -19,8 +20,9 @@ const fieldOf = (event) => /** @type {HTMLInputElement} */ (event.target);
 /** @param {string} text @param {(event: Event) => unknown} onclick @param {Props} [props] */
 const quiet = (text, onclick, props) => h("button", { type: "button", class: "quiet", onclick, ...props }, text);
 
-/** @param {Conversation} conversation @param {string[]} models */
-export function composer(conversation, models) {
+/** @param {Conversation} conversation @param {Endpoint} endpoint */
+export function composer(conversation, endpoint) {
+  const { models } = endpoint;
   const { draft, pending, problem, turns, isUnsaved } = conversation;
   const model = modelOf(conversation, models);
   const isElsewhere = !pending && turns.at(-1)?.answer.state === "running";
@@ -43,6 +45,7 @@ export function composer(conversation, models) {
   return h(
     "form",
     { class: "composer", onsubmit },
+    !model && whyNoModel(endpoint),
     h("p", { class: "bad", role: "alert" }, problem),
     h("p", { class: "warn", role: "status" }, warnings.filter(Boolean).join(" ")),
     h(
@@ -63,6 +66,13 @@ export function composer(conversation, models) {
       ),
     ),
   );
+}
+
+/** @param {Endpoint} endpoint */
+function whyNoModel({ key }) {
+  const allowed = key?.terms.models ?? [];
+  if (allowed.length === 0) return noModel();
+  return hint(`There is no chat model among those that your key may use: ${allowed.join(", ")}.`);
 }
 
 /** @param {Conversation} conversation */
@@ -146,6 +156,9 @@ function tools(conversation) {
     conversation.showsSystem = !showsSystem;
     changed();
   };
+  const clear = () => {
+    if (confirm("Start a new chat? This one is deleted.")) commit(conversation, { kind: "clear" });
+  };
   const system = { "aria-expanded": String(showsSystem), class: settings.system.trim() ? "quiet set" : "quiet" };
   return h(
     "div",
@@ -153,7 +166,7 @@ function tools(conversation) {
     h("input", { type: "file", name: "files", accept: IMAGE_TYPES.join(), multiple: true, hidden: true, onchange }),
     quiet("Attach image", (event) => fieldOf(event).form?.files.click()),
     quiet("System prompt", toggleSystem, system),
-    quiet("New chat", () => commit(conversation, { kind: "clear" }), { disabled: turns.length === 0 }),
+    quiet("New chat", clear, { disabled: turns.length === 0 }),
   );
 }
 

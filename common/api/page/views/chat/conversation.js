@@ -2,7 +2,7 @@
 
 import { PREFIX } from "../../api.js";
 import { changed } from "../../state.js";
-import { load, save } from "./storage.js";
+import { draftOf, load, save } from "./storage.js";
 
 /** @typedef {{name: string, url: string}} Attachment The URL holds the file. */
 /** @typedef {{text: string, images: Attachment[]}} Prompt */
@@ -55,7 +55,7 @@ const blankConversation = (scope) => ({
   turns: /** @type {Turn[]} */ ([]),
   /** The answer that this tab reads. */
   pending: /** @type {AbortController | null} */ (null),
-  draft: /** @type {Prompt} */ ({ text: "", images: [] }),
+  draft: draftOf(scope),
   /** Why the draft, or a file for it, was refused. */
   problem: "",
   showsSystem: false,

@@ -1,6 +1,7 @@
 // Chats in IndexedDB. Prompts and answers are separate records, so that a growing answer rewrites no image.
+// Drafts belong to one tab, and are in its session storage.
 
-/** @import { Answer, Change } from "./conversation.js" */
+/** @import { Answer, Change, Prompt } from "./conversation.js" */
 
 const STORE = "records";
 /** Chats of different viewers and prefixes. Those that were used longest ago go first. */
@@ -10,6 +11,15 @@ const IMAGE_URL = /^data:image\/(png|jpeg|webp|gif);base64,/;
 
 /** @type {Promise<IDBDatabase> | null} */
 let opened = null;
+
+/** The drafts of this tab that were opened, by scope. @type {Map<string, Prompt>} */
+const drafts = new Map();
+
+// Phones discard a hidden tab without unloading it.
+document.addEventListener("visibilitychange", saveDrafts);
+addEventListener("beforeunload", (event) => {
+  if (!saveDrafts()) event.preventDefault();
+});
 
 /** @template T @param {IDBRequest<T>} request @returns {Promise<T>} */
 const outcome = (request) =>
@@ -63,9 +73,12 @@ function isIntact(record, blank) {
   if (kind === "settings") return hasFields(value, { model: "", system: "" });
   if (typeof id !== "string") return false;
   if (kind === "answer") return hasFields(value, blank);
-  return kind === "prompt" && hasFields(value, { text: "" }) && Array.isArray(value.images) &&
-    value.images.every(isImage);
+  return kind === "prompt" && isPrompt(value);
 }
+
+/** @param {Prompt} value */
+const isPrompt = (value) =>
+  hasFields(value, { text: "" }) && Array.isArray(value.images) && value.images.every(isImage);
 
 /** @param {unknown} image */
 const isImage = (image) => hasFields(image, { name: "", url: "" }) && IMAGE_URL.test(Object(image).url);
@@ -101,4 +114,36 @@ function noteUse(store, scope) {
 /** @param {IDBObjectStore} store @param {string} scope @param {string[]} kinds */
 function remove(store, scope, kinds) {
   for (const kind of kinds) store.delete(below(kind, scope));
+}
+
+/** A viewer's draft, to be changed in place. @param {string} scope @returns {Prompt} */
+export function draftOf(scope) {
+  const draft = drafts.get(scope) ?? savedDraft(scope) ?? { text: "", images: [] };
+  drafts.set(scope, draft);
+  return draft;
+}
+
+/** @param {string} scope */
+function savedDraft(scope) {
+  try {
+    const draft = JSON.parse(sessionStorage.getItem(`draft ${scope}`) ?? "null");
+    return isPrompt(draft) ? draft : null;
+  } catch {
+    return null;
+  }
+}
+
+/** Returns false if a part did not fit. Session storage takes about 5 MB, so each text goes first, alone. */
+function saveDrafts() {
+  let isComplete = true;
+  for (const [scope, draft] of drafts) {
+    try {
+      for (const images of [[], draft.images]) {
+        sessionStorage.setItem(`draft ${scope}`, JSON.stringify({ ...draft, images }));
+      }
+    } catch {
+      isComplete = false;
+    }
+  }
+  return isComplete;
 }
