@@ -11,6 +11,8 @@ const TOKEN_TTL_MS = 600_000;
 /** @type {{token: string, coordinator: string, name: string, known: Set<string>, untilMs: number} | null} */
 let invitation = null;
 
+addEventListener("signout", () => invitation = null);
+
 export const addMac = () =>
   panel(
     "Add a Mac",

@@ -7,10 +7,11 @@ import { changed, receive, report, state } from "./state.js";
 import { activity } from "./views/activity.js";
 import { chat } from "./views/chat.js";
 import { keys } from "./views/keys.js";
+import { hasSecrets } from "./views/keys/forms.js";
 import { macs } from "./views/macs.js";
 import { models } from "./views/models.js";
 import { overview } from "./views/overview.js";
-import { badge, field, form, hint, panel, primary, withCode } from "./widgets.js";
+import { badge, button, field, form, hint, panel, primary, withCode } from "./widgets.js";
 
 const VIEWS = Object.entries({ overview, macs, models, chat, activity, keys });
 /** Where bookmarks of 0.2.0 and 0.3.0 lead. */
@@ -44,9 +45,10 @@ addEventListener("hashchange", () => {
 });
 // Browsers allow six connections to a host, which hidden tabs would use up.
 document.addEventListener("visibilitychange", follow);
-/** @param {MessageEvent<{token?: string, isNew?: boolean}>} message An offer, or without a token a request. */
+/** @param {MessageEvent<{token?: string, isNew?: boolean, ended?: string}>} message An offer, an end, or a request. */
 tabs.onmessage = ({ data }) => {
   const { authorization, [SESSION_HEADER]: own } = credentials();
+  if (data.ended) return own === data.ended && forgetViewer();
   if (!data.token) return own && tabs.postMessage({ token: own });
   // A tab that was given an API key keeps it.
   if (!authorization && (!own || data.isNew)) signIn({ [SESSION_HEADER]: data.token });
@@ -80,6 +82,25 @@ function signIn(credentials) {
   state.notice = "";
   setCredentials(credentials);
   follow();
+}
+
+async function signOut() {
+  if (hasSecrets() && !confirm("Sign out? A new key's secret is still shown under Keys, and will be lost.")) return;
+  const token = credentials()[SESSION_HEADER];
+  // The request takes the credentials at once, and the page does not wait for it.
+  const ending = token && request("DELETE", "page/session");
+  forgetViewer();
+  if (!ending) return;
+  tabs.postMessage({ ended: token });
+  await ending.catch((error) => {
+    state.notice = `This browser has forgotten the session, but could not end it: ${messageOf(error)}.`;
+    changed();
+  });
+}
+
+function forgetViewer() {
+  dispatchEvent(new Event("signout"));
+  becomeGuest("");
 }
 
 /** The endpoint may still admit a guest. @param {string} notice */
@@ -150,7 +171,12 @@ function draw() {
       {},
       h("strong", {}, h("img", { src: "page/files/icon.svg", alt: "" }), "Pomona"),
       h("nav", {}, links),
-      badge(endpoint?.is_operator ? ROLE_LABELS[role] ?? "operator" : endpoint?.key?.name ?? "guest", ""),
+      h(
+        "div",
+        { class: "viewer" },
+        badge(endpoint?.is_operator ? ROLE_LABELS[role] ?? "operator" : endpoint?.key?.name ?? "guest", ""),
+        hasCredentials() && button("Sign out", signOut),
+      ),
     ),
     h(
       "main",

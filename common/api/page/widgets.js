@@ -137,7 +137,7 @@ export function table(label, columns, rows, whenEmpty) {
 
 /** @param {string} text @param {string} subject */
 export const copyable = (text, subject) =>
-  h("div", { class: "code" }, h("pre", {}, text), copyButton(text, subject, subject));
+  h("div", { class: "code" }, h("pre", {}, text), copyButton(text, subject, text));
 
 /** @type {Record<string, string>} */
 const TONES = {

@@ -5,7 +5,7 @@ import { h } from "../dom.js";
 import { number, sentence, time, words } from "../format.js";
 import { poll } from "../state.js";
 import { empty, gauge, hint, table } from "../widgets.js";
-import { creation, keyActions, rotation, secret } from "./keys/forms.js";
+import { creation, keyActions, rotation, secrets } from "./keys/forms.js";
 import { clouds, dailyCharts, endpointTotals, month } from "./keys/usage.js";
 
 const COLUMNS = ["Key", "Requests a minute", "Tokens a minute", "Tokens today"];
@@ -26,7 +26,7 @@ export const keys = {
     // Each part has an element of its own, so that one that appears moves no form.
     return [
       dailyCharts(now_s),
-      may("GET", "keys") && [h("h2", {}, "API keys"), secret(), rotation(), keyTable(now_s)],
+      may("GET", "keys") && [h("h2", {}, "API keys"), secrets(), rotation(), keyTable(now_s)],
       may("POST", "keys") && creation([...models, ...encoders]),
       may("GET", "usage") && h("div", { class: "month" }, month()),
       may("GET", "clouds") && clouds(),

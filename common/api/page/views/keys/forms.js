@@ -3,7 +3,7 @@
 import { admin, messageOf } from "../../api.js";
 import { copyButton } from "../../copy.js";
 import { h } from "../../dom.js";
-import { changed, poll, report } from "../../state.js";
+import { changed, poll, report, state } from "../../state.js";
 import { clusterStatus } from "../../status.js";
 import { button, choice, copyable, danger, field, form, hint, panel, primary } from "../../widgets.js";
 
@@ -14,38 +14,48 @@ const MAX_GRACE_HOURS = 720;
 /** @typedef {{block?: string, notes: string[]}} Invitation */
 /** @typedef {{id: string, name: string, key: string, invitation?: Invitation}} Issued */
 
-/** The secret that was just issued. It is kept only in memory, until the viewer leaves the view.
- * @type {Issued | null} */
-let issued = null;
+/** New secrets, newest first. They are kept only in memory, until they are dismissed. @type {Issued[]} */
+let issued = [];
 /** The key whose rotation is being prepared. @type {Key | null} */
 let rotating = null;
 
-addEventListener("hashchange", () => issued = rotating = null);
+addEventListener("hashchange", () => rotating = null);
+addEventListener("signout", () => issued = []);
+addEventListener("beforeunload", (event) => {
+  if (hasSecrets()) event.preventDefault();
+});
 
-function dismiss() {
-  issued = rotating = null;
+export const hasSecrets = () => issued.length > 0;
+
+/** Closes a secret, or else the rotation. @param {Issued} [key] */
+function dismiss(key) {
+  if (key) issued = issued.filter((other) => other !== key);
+  else rotating = null;
   // The button that has the focus is about to go.
   /** @type {HTMLElement | null} */ (document.querySelector(".table"))?.focus();
   changed();
 }
 
-export const secret = () =>
-  issued && h(
+export const secrets = () => h("div", {}, issued.map(secret));
+
+/** @param {Issued} key @param {number} nth */
+const secret = (key, nth) =>
+  h(
     "section",
-    { class: "card secret", key: issued.key, "aria-label": "New secret", tabindex: -1, autofocus: true },
-    h("h2", {}, `The secret of ${issued.name}`),
-    hint("Copy it now. It is shown only once: the cluster keeps a hash of it."),
-    copyable(issued.key, "the secret"),
-    h("div", {}, issued.invitation && invitation(issued.invitation)),
-    h("div", { class: "actions" }, button("Done", dismiss)),
+    { class: "card secret", key: key.key, "aria-label": "New secret", tabindex: -1, autofocus: nth === 0 },
+    h("h2", {}, `The secret of ${key.name}`),
+    hint("Copy it now. Only this tab has it, until you press Done or reload: the cluster keeps a hash of it."),
+    copyable(key.key, `the secret of ${key.name}`),
+    h("div", {}, key.invitation && invitation(key.invitation, key.name)),
+    h("div", { class: "actions" }, button("Done", () => dismiss(key))),
   );
 
-/** @param {Invitation} invitation */
-const invitation = ({ block, notes }) => [
+/** @param {Invitation} invitation @param {string} name */
+const invitation = ({ block, notes }, name) => [
   h("h3", {}, "Invitation"),
   block && [
     hint("Send this block to a colleague, who pastes it into a terminal. It holds the key."),
-    h("div", { class: "actions" }, copyButton(block, "the invitation", "the invitation")),
+    h("div", { class: "actions" }, copyButton(block, `the invitation of ${name}`, block)),
     h("details", {}, h("summary", {}, "Show the block"), h("div", { class: "code" }, h("pre", {}, block))),
   ],
   notes.map((note) => hint(note)),
@@ -53,7 +63,9 @@ const invitation = ({ block, notes }) => [
 
 /** Shows a secret at once, and its invitation when that arrives. @param {Issued} key */
 async function issue(key) {
-  issued = key;
+  // The operator has signed out meanwhile.
+  if (!state.endpoint?.is_operator) return;
+  issued.unshift(key);
   try {
     const { block, notes } = await admin("GET", `keys/${key.id}/invitation`);
     key.invitation = { block: block.replace("YOUR_KEY", key.key), notes };
@@ -110,7 +122,7 @@ export function rotation() {
       ({ hours }) => report(rotate(key, Number(hours)), (reply) => unconfirmedNote(reply, "the old secret").trim()),
       field("Grace period (hours)", { ...grace, required: true }),
       primary("Issue new secret", null),
-      button("Cancel", dismiss),
+      button("Cancel", () => dismiss()),
     ),
   );
 }
@@ -118,6 +130,7 @@ export function rotation() {
 /** @param {Key} key @param {number} hours */
 async function rotate({ id }, hours) {
   const reply = await admin("POST", `keys/${id}/rotation`, { grace_s: 3600 * hours });
+  if (hours === 0) issued = issued.filter((key) => key.id !== id);
   issue(reply);
   rotating = null;
   return reply;
@@ -131,7 +144,7 @@ function revoke({ id, name }) {
     "\nIts batch jobs, if any, are deleted with their results.";
   if (!confirm(`Revoke ${name}? Clients that use it are refused from now on.${losses}`)) return;
   const forget = () => {
-    if (issued?.id === id) issued = null;
+    issued = issued.filter((key) => key.id !== id);
     if (rotating?.id === id) rotating = null;
   };
   const ahead = clusterStatus()?.nodes_ahead?.map((node) => node.name).join(", ");
