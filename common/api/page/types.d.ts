@@ -296,6 +296,9 @@ interface AdminData {
     tickets: (GateEvent & { number: number; opened_s: number; closed: boolean; text: string })[];
   };
   "keys": ListedKey[];
+  /** Names of revoked keys, by id. */
+  "keys/former": Record<string, string>;
+  "presence": { at_s: number; name: string; change: string; reason: string }[];
   "status": {
     not_ready?: string[];
     coordinators?: { number: number; name: string; this: boolean }[];
@@ -310,7 +313,13 @@ interface AdminData {
       fingerprint?: string | null;
     }[];
     nodes: (Omit<Mac, "report"> & { words?: string | null })[];
-    team?: { url: string | null } | null;
+    team?: {
+      url: string | null;
+      /** Names of the unreachable coordinators. */
+      unknown_on?: string[];
+      /** Those of them whose endpoint was open, each with its last URL. */
+      down?: Record<string, string>;
+    } | null;
     nodes_ahead?: { name: string }[];
   };
   "whoami": Identity;

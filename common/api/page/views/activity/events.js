@@ -1,4 +1,4 @@
-// What the cluster did by itself: shedding, gates, tickets, placements, and answers that moved.
+// What happened in the cluster: Macs that came and went, shedding, gates, tickets, placements, and answers that moved.
 
 import { may } from "../../access.js";
 import { admin } from "../../api.js";
@@ -11,11 +11,15 @@ import { more } from "./more.js";
 
 /** @typedef {{atS: number, names: string[], what: Child, why: Child}} Entry */
 
+/** @type {Record<string, string>} */
+const PRESENCE_TONES = { joined: "good", reopened: "good", returned: "good", drained: "warn", lost: "bad" };
+
 /** @param {number} limit @param {Mac} [mac] Leaves out the events of other Macs. */
 export function eventTable(limit, mac) {
   const [shedding, gates, plans] = [poll("shedding"), poll("gates"), poll("plan/moves")];
   const rules = gates.value?.rules ?? [];
   const entries = [
+    ...(poll("presence").value ?? []).map(presenceChange),
     ...(shedding.value ?? []).map(shedStep),
     ...(gates.value?.transitions ?? []).map((event) => transition(event, rules)),
     ...(gates.value?.tickets ?? []).map((event) => ticket(event, rules)),
@@ -26,7 +30,8 @@ export function eventTable(limit, mac) {
     { atS, names, what, why },
   ) => [time(atS), names.join(" to "), what, withCode(why)]);
   const error = shedding.error ?? gates.error ?? plans.error;
-  const none = !error && empty("No event so far", "Shedding, gates, placements and answers that move are listed here.");
+  const none = !error &&
+    empty("No event so far", "Macs that come and go, shedding, gates, placements and moves are listed here.");
   return h(
     "div",
     { class: "events" },
@@ -37,6 +42,14 @@ export function eventTable(limit, mac) {
     more(limit, entries.length, "events"),
   );
 }
+
+/** @param {AdminData["presence"][number]} event @returns {Entry} */
+const presenceChange = ({ at_s, name, change, reason }) => ({
+  atS: at_s,
+  names: [name],
+  what: badge(change, PRESENCE_TONES[change] ?? ""),
+  why: reason,
+});
 
 /** @param {AdminData["shedding"][number]} step @returns {Entry} */
 const shedStep = ({ at_s, name, level, reason }) => ({
