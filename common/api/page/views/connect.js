@@ -1,10 +1,11 @@
 // The URLs for tools, and the settings of one tool at a time.
 
+import { may, outage } from "../access.js";
 import { PREFIX } from "../api.js";
 import { h } from "../dom.js";
 import { number } from "../format.js";
 import { clusterStatus } from "../status.js";
-import { changed, state } from "../state.js";
+import { changed, poll, state } from "../state.js";
 import { badge, choice, copyable, hint, noModel, withCode } from "../widgets.js";
 import { needsRoot, ROOT_FILE, rootCard } from "./connect/root.js";
 
@@ -58,7 +59,7 @@ export function connect(endpoint) {
       needsKey ? "Every tool needs an API key. An operator creates one under Keys." : "No API key is needed here.",
     ),
   );
-  const teamUrl = endpoint.is_operator ? clusterStatus()?.team?.url : null;
+  const teamUrl = endpoint.is_operator && !outage() ? clusterStatus()?.team?.url : null;
   const root = (needsRoot(origin) || (teamUrl && needsRoot(teamUrl))) && rootCard(TRUST_LINES);
   return h(
     "div",
@@ -169,24 +170,38 @@ function forTools({ is_node, own_node, needs_key }) {
 /** @param {Endpoint} endpoint */
 function team({ is_node, is_operator }) {
   if (!IS_LOCAL && !is_node) return false;
-  const known = is_operator ? clusterStatus()?.team : null;
-  /** @param {string} command */
-  const code = (command) => h("code", {}, `pomona ${command}`);
   return h(
     "section",
-    { class: "card" },
+    { class: "card", "aria-label": "The team's endpoint" },
     h("h3", {}, "The team"),
-    known?.url ? copyable(known.url, "the team's URL") : false,
-    known?.url ? hint("For machines outside the cluster. Each new key comes with an invitation.") : known
-      ? hint(
-        "Closed to other machines. To open it, run ",
-        code("key create NAME"),
-        " and ",
-        code("listen --http"),
-        " on the coordinator's machine.",
-      )
-      : hint(code("status"), " shows the endpoint for machines without Pomona."),
+    teamState(is_operator),
   );
+}
+
+/** @param {boolean} isOperator */
+function teamState(isOperator) {
+  if (isOperator && outage()) return h("p", {}, badge("unknown", ""), " The cluster does not answer.");
+  const known = isOperator && clusterStatus()?.team;
+  if (!known) return hint("`pomona status` shows the endpoint for machines without Pomona.");
+
+  const { url, unknown_on = [], down = {} } = known;
+  if (!url && unknown_on.length === 0) {
+    const hasNoKey = may("GET", "keys") && poll("keys").value?.length === 0;
+    const commands = `${hasNoKey ? "`pomona key create NAME` and " : ""}\`pomona listen --http\``;
+    return hint(`Closed to other machines. To open it, run ${commands} on the coordinator's machine.`);
+  }
+  /** @param {string} name */
+  const unreachable = (name) =>
+    Object.hasOwn(down, name)
+      ? h("p", {}, badge("down", "bad"), ` The endpoint on ${name} does not answer. It was at ${down[name]}.`)
+      : h("p", {}, badge("unknown", "warn"), ` ${name} is unreachable, so its endpoint is unknown.`);
+  return [
+    url && [
+      copyable(url, "the team's URL"),
+      hint("For machines outside the cluster. Each new key comes with an invitation."),
+    ],
+    unknown_on.map(unreachable),
+  ];
 }
 
 /** @param {Event} event */
