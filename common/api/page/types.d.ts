@@ -297,7 +297,7 @@ interface AdminData {
   };
   "keys": ListedKey[];
   /** Names of revoked keys, by id. */
-  "keys/former": Record<string, string>;
+  "former-keys": Record<string, string>;
   "presence": { at_s: number; name: string; change: string; reason: string }[];
   "status": {
     not_ready?: string[];

@@ -42,7 +42,13 @@ export const secrets = () => h("div", {}, issued.map(secret));
 const secret = (key, nth) =>
   h(
     "section",
-    { class: "card secret", key: key.key, "aria-label": "New secret", tabindex: -1, autofocus: nth === 0 },
+    {
+      class: "card secret",
+      key: key.key,
+      "aria-label": `New secret of ${key.name}`,
+      tabindex: -1,
+      autofocus: nth === 0,
+    },
     h("h2", {}, `The secret of ${key.name}`),
     hint("Copy it now. Only this tab has it, until you press Done or reload: the cluster keeps a hash of it."),
     copyable(key.key, `the secret of ${key.name}`),

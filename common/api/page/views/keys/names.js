@@ -9,6 +9,6 @@ export function keyName(id) {
   const own = state.endpoint?.key;
   if (own?.id === id) return own.name;
   const name = may("GET", "keys") &&
-    (poll("keys").value?.find((key) => key.id === id)?.name ?? poll("keys/former").value?.[id]);
+    (poll("keys").value?.find((key) => key.id === id)?.name ?? poll("former-keys").value?.[id]);
   return name || id.slice(0, 8);
 }

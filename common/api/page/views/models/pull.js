@@ -7,6 +7,9 @@ import { changed, report } from "../../state.js";
 import { badge, button, withCode } from "../../widgets.js";
 import { acceptLosses } from "./losses.js";
 
+/** Nodes report a pull's other steps in place of a file. */
+const STEP = /^(checking|copying|unpacking)( |$)/;
+
 /** A context as the manual writes it. @param {number} amount */
 export const tokens = (amount) => amount < 10_000 ? number(amount) : `${number(Math.floor(amount / 1000))}k`;
 
@@ -62,7 +65,8 @@ export function pullState(pull, known) {
 /** @param {Pull} pull */
 function running({ model, progress, is_cancelled }) {
   const { stage, file, reason, node } = progress ?? {};
-  const doing = reason ? `waiting (${reason})` : `${stage ?? "downloading"} ${file ?? ""}`.trim();
+  const step = file && STEP.test(file) ? file : `${stage ?? "downloading"} ${file ?? ""}`.trim();
+  const doing = reason ? `waiting (${reason})` : step;
   const label = progress ? `${model}${node ? ` on ${node}` : ""}: ${doing}` : `Asking the hub for ${model}…`;
   return [
     bar(is_cancelled ? `Cancelling the pull of ${model}…` : label, progress ?? {}),
