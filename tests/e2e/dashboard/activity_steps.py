@@ -8,6 +8,7 @@ from playwright.sync_api import FilePayload, Locator, Page, Route, expect
 
 from harness import (
     HEIGHT_PX,
+    MARKUP,
     MODEL,
     ORIGIN,
     PHONE_PX,
@@ -201,6 +202,7 @@ def a_job_shows_its_progress_and_cost(page: Page) -> None:
     submit_job(page, name, lines=3, tokens=3)
     cells = view.get_by_role("row", name=name).get_by_role("cell")
     expect(cells.nth(1)).to_contain_text("completed")
+    expect(cells.nth(1)).to_contain_text(re.compile(r"after (\d+ s|[1-9]\d* min)"))
     # Scripted readings are no measurement.
     machine = re.compile(r"(mini-7|laptop-4): \d")
     expect(cells).to_contain_text(["no key", "completed", "3 of 3", machine, "9 generated", UNKNOWN, UNKNOWN])
@@ -224,3 +226,10 @@ def events_keep_what_is_over(page: Page) -> None:
     steps = section(page, "Events").get_by_role("row", name="laptop-4 shedding")
     expect(steps.first).to_contain_text("shedding: normal", timeout=3000 * TIMEOUT_S)
     expect(steps.filter(has_text="batch gets no time").first).to_be_visible()
+
+
+def events_follow_a_macs_presence(page: Page) -> None:
+    """Needs the rented Mac to have joined, and to have been drained and evicted."""
+    view = section(page, "Events")
+    for event in ("mini-7 joined", f"{MARKUP} joined", f"{MARKUP} drained", f"{MARKUP} removed"):
+        expect(view.get_by_role("row", name=event).first).to_be_visible()

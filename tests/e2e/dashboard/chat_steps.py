@@ -186,6 +186,10 @@ def a_chat_outlasts_reloads_and_faults(page: Page) -> None:
     expect(page.locator(".prompt")).to_have_text([QUESTION, "Show some markup", "Fail halfway"])
     expect(page.get_by_role("heading", name="Back off")).to_be_visible()
 
+    page.evaluate("() => { window.confirm = () => false; }")
+    press(page, "New chat")
+    a_draft_outlasts_a_reload(page)
+    expect(page.locator(".turn")).to_have_count(3)
     press(page, "New chat")
     expect(page.locator(".turn")).to_have_count(0)
     assert "Back off" not in stored(page)
@@ -195,6 +199,37 @@ def a_chat_outlasts_reloads_and_faults(page: Page) -> None:
         {"role": "user", "content": "Hello"},
     ]
     expect(page.get_by_text("will not survive a reload")).to_be_visible()
+
+
+def a_draft_outlasts_a_reload(page: Page) -> None:
+    page.get_by_label("Message").fill("Half a thought")
+    page.locator("input[type=file]").set_input_files(PICTURE)
+    expect(page.locator(".thumbnails img")).to_have_count(1)
+    reload(page)
+    expect(page.get_by_label("Message")).to_have_value("Half a thought")
+    press(page, "Remove a.png")
+    expect(page.locator(".thumbnails img")).to_have_count(0)
+
+
+def a_double_click_sends_once(page: Page) -> None:
+    """The second click comes when Stop has taken the place of Send, and before the answer."""
+    held: list[Route] = []
+    page.route(COMPLETIONS, lambda route: held.append(route))
+    page.get_by_label("Message").fill(QUESTION)
+    page.get_by_role("button", name="Send").click()
+    page.get_by_role("button", name="Stop").hover()
+    page.mouse.down(click_count=2)
+    page.mouse.up(click_count=2)
+    wait_until(page, "the request is sent", lambda: held)
+    held[0].continue_()
+    expect(page.get_by_role("button", name="Retry")).to_be_visible()
+    expect(page.locator(".answer")).to_contain_text(["Attempts"])
+    expect(page.locator(".note")).to_have_count(0)
+    assert len(held) == 1
+    page.unroute(COMPLETIONS)
+    press(page, "New chat")
+    reload(page)
+    expect(page.get_by_label("Message")).to_be_empty()
 
 
 def a_long_prefill_shows_its_progress(page: Page) -> None:
@@ -256,6 +291,7 @@ def chat_steps(browser: Browser, operator: Page) -> None:
     chat_names_the_machine(operator)
     viewers_have_chats_of_their_own(browser)
     page = open_chat(browser, "scripted")
+    a_double_click_sends_once(page)
     markdown_is_drawn_and_copied(page)
     markup_in_an_answer_stays_text(page)
     a_chat_outlasts_reloads_and_faults(page)

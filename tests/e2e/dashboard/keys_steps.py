@@ -47,7 +47,9 @@ def a_key_is_created_and_rotated(page: Page) -> str:
     await_status(page, key, 200)
     await_status(page, first, 401)
     show(page, "Activity")
-    expect(show(page, "Keys")).not_to_contain_text(key)
+    expect(show(page, "Keys")).to_contain_text(key)
+    press(page, "Done")
+    expect(view).not_to_contain_text(key)
     return key
 
 
@@ -66,10 +68,15 @@ def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
     page = open_page(browser, f"{ORIGIN}/#activity")
     page.get_by_label("API key").fill(key)
     page.keyboard.press("Enter")
+    expect(page.get_by_role("banner")).to_contain_text("ci")
+    press(page, "Sign out")
+    page.get_by_label("API key").fill(key)
+    assert key not in page.evaluate("JSON.stringify(sessionStorage)")
+    page.keyboard.press("Enter")
     expect(page.locator("tbody tr")).to_have_count(1)
     expect(page.get_by_role("cell", name="ci", exact=True)).to_be_visible()
     expect(show(page, "Keys")).to_contain_text("5 of 5,000")
-    expect(page.get_by_role("button")).to_have_count(0)
+    expect(page.get_by_role("button")).to_have_text(["Sign out"])
     expect(page.get_by_role("banner").get_by_role("link")).to_have_text(["Overview", "Chat", "Activity", "Keys"])
     for closed in ("Macs", "Models"):
         page.goto(f"{ORIGIN}/#{closed.lower()}")
@@ -83,6 +90,12 @@ def a_key_sees_its_own_part(browser: Browser, operator: Page) -> None:
     expect(page.get_by_role("banner")).to_contain_text("guest")
     expect(page.get_by_role("button")).to_have_count(0)
     page.close()
+
+    # The table of keys shows that the page has dropped the key from its list.
+    expect(view).to_contain_text("No API key yet")
+    show(operator, "Activity").get_by_role("combobox", name="From").select_option("ci")
+    expect(view.get_by_role("region", name="Requests").get_by_role("cell", name="ci", exact=True)).to_be_visible()
+    press(operator, "Clear filters")
 
 
 def usage_has_charts(page: Page) -> None:

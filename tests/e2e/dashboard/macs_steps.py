@@ -92,7 +92,7 @@ def it_is_extended_drained_and_evicted(page: Page) -> None:
     view.get_by_label("Hours to add").fill("2")
     press(page, "Extend")
     expect(view.get_by_role("region", name="Lease")).to_contain_text(re.compile(r"4 h 5\d min"))
-    press(page, "Drain")
+    view.get_by_role("button", name="Drain").dblclick()
     expect(view.get_by_role("button", name="Undo drain")).to_be_focused()
     (drained,) = (node for node in pomona("status")["nodes"] if node["name"] == MARKUP)
     assert "Draining" in drained["availability"], drained
@@ -111,7 +111,7 @@ def it_is_extended_drained_and_evicted(page: Page) -> None:
 def a_mac_is_renamed(page: Page) -> None:
     view = open_mac(page, "mini-7")
     for name, notice in (
-        ("laptop-4", "another node is called `laptop-4`"),
+        ("laptop-4", "another node is called laptop-4"),
         (MARKUP, f"mini-7 is now called {MARKUP}."),
         ("mini-7", "is now called mini-7."),
     ):
@@ -179,6 +179,7 @@ def a_second_tab_shares_the_session(operator: Page) -> None:
         "not ready coder cannot answer."
         f"at risk The last copy of {MARKUP} (5 GiB) is on mini-9, and is not being copied: no room."
     )
+    expect(page.get_by_role("region", name="Warnings").locator("code")).to_have_text("coder")
     expect(page.get_by_role("link", name="Add a Mac")).to_be_visible()
     expect(open_mac(page, "mini-7").get_by_role("button")).to_have_text(["Drain", "Cordon"])
     page.close()

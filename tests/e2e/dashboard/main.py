@@ -13,6 +13,7 @@ import overview_steps as overview
 import simulated_steps as simulated
 from chat_steps import chat_steps
 from harness import SETUP, TIMEOUT_S, open_page, pomona, problems
+from workday_steps import workday_steps
 
 with sync_playwright() as playwright:
     expect.set_options(timeout=1000 * TIMEOUT_S)
@@ -22,6 +23,7 @@ with sync_playwright() as playwright:
     tab = open_page(chromium, invitation)
     overview.tools_get_their_settings(tab)
     overview.settings_have_the_context_and_the_teams_address(tab)
+    overview.a_dead_endpoint_is_not_closed(tab)
     overview.old_bookmarks_lead_to_their_content(tab)
     overview.a_hot_laptop_hands_over(tab)
     activity.moved_answers_are_listed(tab, overview.STREAMS)
@@ -39,14 +41,18 @@ with sync_playwright() as playwright:
     keys.markup_in_a_keys_name_stays_text(tab)
     chat_steps(chromium, tab)
     access.other_ways_in_are_refused(chromium, tab, invitation)
+    access.a_refused_key_keeps_its_reason(chromium)
+    workday_steps(chromium)
     macs.a_node_manages_itself_until_it_gets_a_grant(chromium)
     macs.a_second_tab_shares_the_session(tab)
     models.a_model_is_found_pulled_and_removed(tab)
     activity.events_keep_what_is_over(tab)
+    activity.events_follow_a_macs_presence(tab)
     macs.a_mac_is_renamed(tab)
     macs.a_stopped_mac_is_removed(chromium)
     simulated.no_label_of_the_map_covers_another(tab)
     simulated.prefills_show_on_the_map_and_the_macs_page(tab)
+    simulated.a_pulls_step_is_no_file(tab)
     simulated.only_power_with_a_budget_has_a_bar(tab)
     simulated.cards_drop_publishers(tab)
     simulated.a_coordinators_mac_needs_no_token(tab)

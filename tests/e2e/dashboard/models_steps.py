@@ -51,6 +51,7 @@ def a_model_is_found_pulled_and_removed(page: Page) -> None:
     model.get_by_role("button", name=f"Remove {AT_HUB}").click()
     expect(view.get_by_role("status")).to_contain_text("is removed")
     expect(model).to_have_count(0)
+    expect(view.get_by_role("group", name="Pull")).to_have_count(0)
     assert AT_HUB not in [one["name"] for one in pomona("list")]
 
 

@@ -4,10 +4,11 @@ import json
 import os
 import re
 import subprocess
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, Page, Route, expect
 
 from harness import (
     MODEL,
@@ -165,6 +166,31 @@ def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
         expect(settings).not_to_contain_text("127.0.0.1")
     audit(page)
     page.close()
+
+
+def a_dead_endpoint_is_not_closed(operator: Page) -> None:
+    dead, alive = "http://192.0.2.1:8000/v1", "http://192.0.2.2:8000/v1"
+    unreachable = {"unknown_on": ["mini-1", "mini-2"], "down": {"mini-1": dead}}
+    named = re.compile(rf"down The endpoint on mini-1 .* {re.escape(dead)}\.unknown mini-2 is unreachable")
+    for team, keys, text, commands, urls in (
+        ({"url": None}, [], "Closed", ["pomona key create NAME", "pomona listen --http"], []),
+        ({"url": None}, [{"id": "1", "name": "ci"}], "Closed", ["pomona listen --http"], []),
+        ({"url": None} | unreachable, [], named, [], []),
+        ({"url": alive} | unreachable, [], named, [], [alive]),
+    ):
+        page = operator.context.new_page()
+        for path, answer in (("status", {"nodes": [], "team": team}), ("keys", keys)):
+            page.route(f"**/admin/{path}", answering(answer))
+        page.goto(ORIGIN)
+        card = page.get_by_role("region", name="The team's endpoint")
+        expect(card).to_contain_text(text)
+        expect(card.locator("code")).to_have_text(commands)
+        expect(card.locator("pre")).to_have_text(urls)
+        page.close()
+
+
+def answering(body: object) -> Callable[[Route], None]:
+    return lambda route: route.fulfill(body=json.dumps(body))
 
 
 def old_bookmarks_lead_to_their_content(page: Page) -> None:

@@ -16,6 +16,10 @@ PREFILLS = [
     {"model": "qwen3.5-9b", "progress": {"done": 25_000, "tokens": 100_000, "left_ms": 74_500}},
     {"model": "gpt-oss-20b", "progress": {"done": 0, "tokens": 900, "left_ms": None}},
 ]
+WITH_PULL = """async (pull) => {
+  const { state, receive } = await import("/page/files/state.js");
+  receive({ endpoint: { ...state.endpoint, pull }, cluster: null });
+}"""
 # Every piece of text and every arrow's label, as far as it is visible; and the badges that a card cuts off.
 FAULTS = """(map) => {
   const boxes = [...map.querySelectorAll("svg g rect")].map((rect) => [rect.parentNode, rect.getBoundingClientRect()]);
@@ -113,6 +117,16 @@ def prefills_show_on_the_map_and_the_macs_page(operator: Page) -> None:
     expect(page.locator(".mac-models .gauge")).to_have_text(
         ["Prefill: 25 % of 100,000 tokens, 75 s left", "Prefill: 0 % of 900 tokens"]
     )
+    page.close()
+
+
+def a_pulls_step_is_no_file(operator: Page) -> None:
+    page = open_simulated(operator, lambda _: 0, HOUR)
+    feed(page, {"nodes": [], "flows": [], "moves": []}, HOUR)
+    pull = show(page, "Models").get_by_role("group", name="Pull")
+    for file, doing in (("checking", "checking"), ("config.json", "downloading config.json")):
+        page.evaluate(WITH_PULL, {"model": "coder", "is_running": True, "progress": {"file": file}})
+        expect(pull.locator("label")).to_have_text(f"coder: {doing}")
     page.close()
 
 
