@@ -98,6 +98,9 @@ pub(crate) enum EngineCommand {
         /// Adopt it even if it leaves the system less than 2 GiB of memory.
         #[arg(long)]
         force: bool,
+        /// Do not ask, also if the name hides an alias of a private model.
+        #[arg(long)]
+        yes: bool,
     },
     /// List the adopted servers.
     Show,

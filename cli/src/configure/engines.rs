@@ -19,6 +19,8 @@ use self::inspect::{Limits, SLOTS_MAX, candidates, inspect, limits};
 use crate::arguments::EngineCommand;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
+use crate::models::losses::Consent;
+use crate::models::store::taken_name::confirm_name;
 use crate::terminal::{format, tables};
 
 pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyhow::Result<()> {
@@ -26,7 +28,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
     let node = machine.node_folder();
     match command {
         EngineCommand::Detect => list_detected(config, json),
-        EngineCommand::Adopt { url, model, name, slots, context, key_file, force } => {
+        EngineCommand::Adopt { url, model, name, slots, context, key_file, force, yes } => {
             if slots.is_some_and(|slots| !(1..=SLOTS_MAX).contains(&slots)) || *context == Some(0) {
                 bail!("--slots must be between 1 and {SLOTS_MAX}, and --context at least 1");
             }
@@ -57,6 +59,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
             }
             let memory = memory(server.port);
             fits(&memory, *force)?;
+            confirm_name(config, &server.name, Consent::of(*yes, json))?;
             let adopted = Adopted {
                 url: server.url,
                 model: server.model,

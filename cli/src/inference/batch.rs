@@ -73,11 +73,7 @@ pub(crate) fn run(
     match command {
         BatchCommand::Run(options) => {
             let Some(files) = JobFiles::write(config, &endpoint, options)? else {
-                tables::inform(&format!(
-                    "No row of {} has an error, so nothing is run.",
-                    options.file.display()
-                ));
-                return Ok(ExitCode::SUCCESS);
+                return deliver_unchanged(options, json);
             };
             let folder = options.file.parent().unwrap_or(Path::new(""));
             let delivery = if options.detach {
@@ -130,6 +126,27 @@ pub(crate) fn run(
                 }
             }
         },
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Ends `--failed` without a job. A script that goes on with its `--out` finds the answers there.
+fn deliver_unchanged(options: &BatchRun, json: bool) -> anyhow::Result<ExitCode> {
+    tables::inform(&format!(
+        "No row of {} has an error and a prompt, so nothing is run.",
+        options.file.display()
+    ));
+    let mut answers = File::open(&options.file)?;
+    match options.output.out.as_deref() {
+        Some(out) if out == Path::new("-") => drop(std::io::copy(&mut answers, &mut std::io::stdout())?),
+        out => {
+            if let Some(out) = out {
+                write_new(out, |file| Ok(std::io::copy(&mut answers, file).map(drop)?))?;
+            }
+            if json {
+                tables::print_json(&json!(null));
+            }
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -28,6 +28,7 @@ pub(crate) fn run(
     }
     let model = model.map(str::parse::<ModelName>).transpose()?;
     let lost = losses::list(config, &NameChange::Alias { alias: alias.to_owned(), model: model.clone() });
+    let is_unchecked = lost.is_none();
     let lost = lost.unwrap_or_default();
     Consent::of(yes, json).require(&lost)?;
 
@@ -38,6 +39,11 @@ pub(crate) fn run(
         ends_privacy: losses::ends_privacy(&lost),
     };
     admin::call(config, &api::CHANGE, [], &change)?;
+    if is_unchecked {
+        tables::inform(
+            "warning: the coordinator did not list what this loses, as one of 0.10.0 cannot: check privacy and keys yourself",
+        );
+    }
     match model {
         Some(model) if admin::status(config).is_ok_and(|status| status.model(alias).is_some()) => {
             tables::say(&format!("The alias {alias} is set to {model}"));

@@ -9,7 +9,7 @@ mod remote;
 mod remove;
 mod rm;
 mod show;
-mod taken_name;
+pub(crate) mod taken_name;
 mod tips;
 mod update;
 mod warnings;
@@ -112,6 +112,9 @@ impl Source {
             puller.confirm_replacement = Some(taken_name::confirm_replacement(config, consent, progress));
         }
         if let Some(text) = &arguments.adapter {
+            if puller.served.get(name).is_some_and(|served| !served.digests.has_adapter()) {
+                adapter::check_replacement(config, name)?;
+            }
             puller.adapter = Some(adapter::fetch(&puller, text, name, &mut shown_in(progress.bytes()))?);
         }
         let record = match self {

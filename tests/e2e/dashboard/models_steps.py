@@ -48,8 +48,13 @@ def a_model_is_found_pulled_and_removed(page: Page) -> None:
 
     model = view.get_by_role("article", name=AT_HUB)
     an_alias_comes_and_goes(page, model)
+    pomona("model", "alias", "stranded", AT_HUB)
+    questions: list[str] = []
+    page.once("dialog", lambda dialog: questions.append(dialog.message))
     model.get_by_role("button", name=f"Remove {AT_HUB}").click()
     expect(view.get_by_role("status")).to_contain_text("is removed")
+    assert "Clients that ask for stranded get 404" in questions[0], questions
+    pomona("model", "alias", "stranded", "--remove")
     expect(model).to_have_count(0)
     expect(view.get_by_role("group", name="Pull")).to_have_count(0)
     assert AT_HUB not in [one["name"] for one in pomona("list")]

@@ -65,7 +65,7 @@ impl<'a> Object<'a> {
     }
 
     /// The object's text without some of its members.
-    pub(super) fn without(&self, members: std::ops::Range<usize>) -> String {
+    pub(super) fn without(&self, members: &[usize]) -> String {
         let all = self.names.iter().zip(&self.values).enumerate();
         let kept = all.filter(|(index, _)| !members.contains(index));
         let kept: Vec<String> = kept

@@ -150,7 +150,7 @@ pub(super) fn from_rows<W: Write>(
         conversion.read_csv(source)?;
     }
     ensure!(
-        conversion.requests.count > 0 || (prompt.selection.only_failed && conversion.converted.skipped == 0),
+        conversion.requests.count > 0 || prompt.selection.only_failed,
         "the prompt's columns are empty in every row, so there is nothing to ask: name another column in --prompt"
     );
     conversion.converted.requests = conversion.requests.count;
@@ -192,7 +192,9 @@ impl<W: Write> Conversion<'_, W> {
             let earlier = earlier.transpose().with_context(at_line)?;
             first_names.get_or_insert(object.names);
             match earlier {
-                Some((_, error)) if self.keeps(&error) => self.keep(Row::new(line, vec![text]), error)?,
+                Some((_, error)) if self.keeps(&error, &values) => {
+                    self.keep(Row::new(line, vec![text]), error)?
+                }
                 Some((unanswered, _)) => self.add(Row::new(line, vec![unanswered]), &values)?,
                 None => self.add(Row::new(line, vec![text]), &values)?,
             }
@@ -227,7 +229,7 @@ impl<W: Write> Conversion<'_, W> {
             let values: Vec<_> = bound.iter().map(|index| row.cells[*index].clone()).collect();
             has_rows = true;
             match answer_column.map(|first| row.cells[first + added.len() - 1].clone()) {
-                Some(error) if self.keeps(&error) => self.keep(row, error),
+                Some(error) if self.keeps(&error, &values) => self.keep(row, error),
                 _ => self.add(row, &values),
             }
         })?;
@@ -236,8 +238,10 @@ impl<W: Write> Conversion<'_, W> {
     }
 
     /// Whether a row stays as an earlier run left it, with this error.
-    fn keeps(&self, error: &str) -> bool {
-        error.trim().is_empty() || !self.prompt.selection.has_room(self.requests.count)
+    fn keeps(&self, error: &str, values: &[String]) -> bool {
+        error.trim().is_empty()
+            || self.prompt.template.fill(values).is_none()
+            || !self.prompt.selection.has_room(self.requests.count)
     }
 
     fn keep(&mut self, row: Row, error: String) -> anyhow::Result<()> {

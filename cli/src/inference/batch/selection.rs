@@ -24,15 +24,17 @@ impl Selection {
 pub(super) fn answer_columns(header: &[String], added: &[String]) -> anyhow::Result<usize> {
     position(header, added).with_context(|| {
         let columns = pomona_report::document::printable(&added.join(", "));
-        format!("it lacks the columns {columns}. {NO_ANSWERS}, and the --schema of that run")
+        format!("it lacks the columns {columns}, side by side and in this order. {NO_ANSWERS}, and the --schema of that run")
     })
 }
 
 /// A line of an earlier run without its answer, and the error that it had.
 pub(super) fn split_answer(object: &Object<'_>) -> anyhow::Result<(String, String)> {
-    let at = position(&object.names, &["answer".to_owned(), "error".to_owned()]);
-    let at = at.with_context(|| format!("it lacks the members answer, error. {NO_ANSWERS}"))?;
-    Ok((object.without(at..at + 2), object.text(at + 1)?))
+    // Tools sort an object's members.
+    let [answer, error] = ["answer", "error"].map(|name| position(&object.names, &[name.to_owned()]));
+    let (answer, error) =
+        answer.zip(error).with_context(|| format!("it lacks the members answer, error. {NO_ANSWERS}"))?;
+    Ok((object.without(&[answer, error]), object.text(error)?))
 }
 
 /// The latest run's are the last. A name that was taken got a number, as in `error_2`.

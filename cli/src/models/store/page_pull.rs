@@ -13,13 +13,12 @@ use pomona_node::pull::{Hit, Progress, PullError};
 use serde_json::json;
 
 use super::remote::{has_other_hub, wait_for_catalogue, with_download};
-use super::{hub, puller, taken_name};
+use super::{hub, puller};
 use crate::client::admin;
 use crate::client::pulls::follow_pull;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
-use crate::models::losses::Consent;
 use crate::models::{fleet, hub_search};
 use crate::terminal::pull_bars::describe;
 use crate::terminal::tables;
@@ -34,9 +33,9 @@ enum Detour {
     CopyFromHere,
 }
 
+/// The page has asked about what the name loses.
 pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
     let config = &running_config(&running_config(config, Part::Coordinator), Part::Node);
-    taken_name::confirm_name(config, model, Consent::Script)?;
     let downloader = Downloader::default();
     end_with_input(config.clone(), model.clone(), downloader.clone());
     let Some(node) = other_destination(config, model)? else {

@@ -9,7 +9,7 @@ use crate::models::losses::{self, Consent};
 use crate::terminal::progress::Progress;
 
 /// The name alone tells, so this comes before any download.
-pub(super) fn confirm_name(config: &Config, model: &ModelName, consent: Consent) -> anyhow::Result<()> {
+pub(crate) fn confirm_name(config: &Config, model: &ModelName, consent: Consent) -> anyhow::Result<()> {
     consent.require(&losses::list(config, &NameChange::Add { model: model.clone() }).unwrap_or_default())
 }
 

@@ -39,9 +39,11 @@ impl Cluster<'_> {
         };
         // The change itself names an unknown model.
         let is_valid = model.is_none_or(|model| self.state.catalogue.contains_key(model));
-        let Some(from) = former_model(self.state, &before, name).filter(|_| is_valid && after != before)
-        else {
+        if !is_valid || after == before {
             return Vec::new();
+        }
+        let Some(from) = former_model(self.state, &before, name) else {
+            return Vec::from_iter(privacy_lost_with(self.state, &after));
         };
         match after.find(name).filter(|to| self.state.catalogue.contains_key(to)) {
             Some(to) => self.of_move(name, (&from, to), &after),
@@ -58,17 +60,34 @@ impl Cluster<'_> {
     /// A model's own name comes before every alias.
     pub(super) fn of_new_model(&self, model: &ModelName) -> Vec<Loss> {
         let (aliases, name) = (self.state.aliases.in_force(), model.as_str());
-        let from = former_model(self.state, &aliases, name);
-        let Some(from) = from.filter(|from| self.state.catalogue.contains_key(from)) else {
-            return Vec::new();
+        let mut losses = Vec::from_iter(self.kept_pools(model));
+        let Some(from) = former_model(self.state, &aliases, name) else {
+            return losses;
         };
+        if !self.state.catalogue.contains_key(&from) {
+            losses.extend(privacy_loss(self.state, name, &from, Some(model)));
+            return losses;
+        }
         let text = format!(
             "Clients that ask for {model} get this model instead of {from}, because it hides the alias."
         );
-        let mut losses = self.of_move(name, (&from, model), &aliases);
+        losses.extend(self.of_move(name, (&from, model), &aliases));
         losses.retain(|loss| loss.kind != LossKind::Keys);
         losses.push(Loss::new(LossKind::Aliases, text));
         losses
+    }
+
+    /// A removed model's pools bind whichever model gets its name.
+    fn kept_pools(&self, model: &ModelName) -> Option<Loss> {
+        let pools: Vec<String> =
+            self.state.placement.policy(model).pools.iter().map(ToString::to_string).collect();
+        let text = format!(
+            "{model} keeps the pools of the removed model ({}), so other Macs do not load it: \
+             `pomona model place {model} --pool POOL` changes them after the pull.",
+            pools.join(", ")
+        );
+        (!pools.is_empty() && !self.state.catalogue.contains_key(model))
+            .then(|| Loss::new(LossKind::Pools, text))
     }
 
     pub(super) fn of_replacement(&self, model: &ModelName, copies: &Copies) -> Vec<Loss> {
@@ -275,7 +294,10 @@ pub(in crate::admin) fn privacy_lost_with(state: &ClusterState, after: &Aliases)
     let before = state.aliases.in_force();
     let patterns = before.models.keys().chain(after.models.keys());
     patterns.filter(|alias| before.models.get(alias) != after.models.get(alias)).find_map(|alias| {
-        let from = former_model(state, &before, alias.as_str())?;
+        // An operator names an alias because clients ask for it, so here `*` counts.
+        let is_model = state.catalogue.keys().any(|model| model.as_str() == alias.as_str());
+        let by_catch_all = || before.find(alias.as_str()).filter(|_| !is_model).cloned();
+        let from = former_model(state, &before, alias.as_str()).or_else(by_catch_all)?;
         let to = after.find(alias.as_str()).filter(|to| state.catalogue.contains_key(to));
         let is_change = to.is_some() || state.catalogue.contains_key(&from);
         privacy_loss(state, alias.as_str(), &from, to).filter(|_| is_change)

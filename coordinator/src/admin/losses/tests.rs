@@ -117,7 +117,7 @@ fn every_way_from_a_private_model_to_an_open_one_loses_privacy() {
         (&[], &[("removed", "v2")], true),
         (&[("support", "v1")], &[], false),
         (&[("support", "v2")], &[("support", "v1")], false),
-        (&[("*", "v1")], &[("*", "v1"), ("new", "v2")], false),
+        (&[("*", "v1")], &[("*", "v1"), ("new", "v2")], true),
     ];
     for (before, after, is_lost) in cases {
         let mut state = state(before);
@@ -140,6 +140,8 @@ fn a_new_model_takes_the_name_of_an_alias_but_not_of_the_catch_all() {
     {
         assert_eq!(kinds(cluster(&state).of_new_model(&name(model))), expected, "{model}");
     }
+    state.clouds.private.insert(name("gone"));
+    assert_eq!(kinds(cluster(&state).of_new_model(&name("dangling"))), [Privacy]);
 }
 
 #[test]

@@ -9,7 +9,8 @@ const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh",
 /// Has the names of a request's fields, so that it can be sent again. A missing field has its neutral value.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct SamplingRecord {
-    seed: u64,
+    /// Signed, as in requests.
+    seed: i64,
     temperature: f32,
     #[serde(skip_serializing_if = "Option::is_none")]
     top_p: Option<f32>,
@@ -36,7 +37,7 @@ impl SamplingRecord {
         }
         let sampling = &first.sampling;
         Self {
-            seed: sampling.seed,
+            seed: sampling.seed.cast_signed(),
             temperature: sampling.temperature,
             top_p: unless_neutral(sampling, |of| of.top_p),
             top_k: unless_neutral(sampling, |of| of.top_k),
