@@ -73,6 +73,8 @@ pub(crate) struct SessionContext {
     /// Nodes of the cluster, as coordinators say.
     pub(crate) members: watch::Sender<Arc<BTreeSet<NodeId>>>,
     pub(crate) weights_port: u16,
+    /// Whether that port is bound to loopback.
+    pub(crate) has_closed_port: bool,
     /// See [`NodeFacts::plain_http_port`].
     pub(crate) plain_http_port: Option<u16>,
     /// The knobs of its configuration.
@@ -350,6 +352,7 @@ impl SessionContext {
         facts.revived_keys = self.keys.revived();
         facts.plain_http_port = self.plain_http_port;
         facts.applies_adapters = true;
+        facts.has_closed_port = self.has_closed_port;
         facts.fingerprints = self.store.fingerprints();
         facts.has_battery = self.supervisor.battery();
         facts.without_room_to_wake = self.supervisor.without_room_to_wake();

@@ -305,6 +305,7 @@ impl Services {
             pusher: sharing.pusher,
             members: sharing.members,
             weights_port: sharing.port,
+            has_closed_port: config.node_quic.ip().is_loopback(),
             reporter: self.reporter,
             lease: self.lease,
             vault: self.state.vault,

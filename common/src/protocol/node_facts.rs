@@ -103,6 +103,9 @@ pub struct NodeFacts {
     /// Whether the node can open a model [with an adapter](crate::ModelDigests::has_adapter).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub applies_adapters: bool,
+    /// Whether its port for weights and KV is bound to loopback, so that other machines need not dial it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_closed_port: bool,
     /// The `system_fingerprint` of each stored model's answers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub fingerprints: BTreeMap<ModelName, String>,

@@ -153,8 +153,10 @@ impl Connected {
     pub(crate) fn gives_at(&self, asker: SocketAddr) -> Option<SocketAddr> {
         let ip = self.session.remote_address().ip();
         // A loopback address is reachable only from its own machine.
-        let reachable = !ip.is_loopback() || asker.ip().is_loopback();
-        let port = self.snapshot().weights_port.filter(|_| reachable)?;
+        let snapshot = self.snapshot();
+        let reachable =
+            if ip.is_loopback() { asker.ip().is_loopback() } else { !snapshot.facts.has_closed_port };
+        let port = snapshot.weights_port.filter(|_| reachable)?;
         Some(SocketAddr::new(ip, port))
     }
 

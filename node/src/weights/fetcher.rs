@@ -368,7 +368,8 @@ impl FetchWorker {
                 outcome => return outcome,
             }
         }
-        if !order.coordinators.is_empty() && history.waits_since.is_none() {
+        // Closed ports are the default, and are not among the order's nodes.
+        if !order.nodes.is_empty() && !order.coordinators.is_empty() && history.waits_since.is_none() {
             tracing::warn!(model = %name, "no source node is directly reachable: relaying weights through a coordinator, which is slower");
         }
         let through = WeightSources::Coordinators(order.coordinators.clone());
