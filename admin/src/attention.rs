@@ -6,6 +6,7 @@ pub mod endings;
 pub mod machines;
 mod plain_http;
 pub mod replicas;
+pub mod team_endpoint;
 #[cfg(test)]
 mod tests;
 
@@ -67,6 +68,7 @@ impl Attention {
         let denial = facts.denial.map(|denial| machines::of_denial(denial, status));
         let mut items: Vec<_> = about(Topic::Network, denial).collect();
         items.extend(about(Topic::Coordinators, cluster::coordinators(status)));
+        items.extend(about(Topic::TeamEndpoint, team_endpoint::down(status)));
         items.extend(about(Topic::Models, cluster::not_ready(status)));
         items.extend(about(Topic::Models, cluster::last_copies(status)));
         items.extend(about(Topic::Callers, cluster::busiest_caller(status)));

@@ -24,8 +24,12 @@ pub const REVOKE: Endpoint<(), Withdrawal<Removal>, 1> =
 /// Gives a key a new secret, and returns it once.
 pub const ROTATE: Endpoint<Rotation, Withdrawal<RotatedKey>, 1> =
     Endpoint::post("/admin/v1/keys/{key}/rotation", Access::Operator);
+/// The names of revoked keys, which usage records still mention.
+pub const FORMER: Endpoint<(), BTreeMap<KeyId, String>> =
+    Endpoint::get("/admin/v1/former-keys", Access::Operator);
 
-pub(crate) const ROUTES: &[Route] = &[LIST.route, CREATE.route, CHANGE.route, REVOKE.route, ROTATE.route];
+pub(crate) const ROUTES: &[Route] =
+    &[LIST.route, FORMER.route, CREATE.route, CHANGE.route, REVOKE.route, ROTATE.route];
 
 /// A key without its secret. Times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

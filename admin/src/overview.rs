@@ -18,8 +18,10 @@ use crate::{Access, Endpoint, Route};
 pub const OVERVIEW: Endpoint<(), Overview> = Endpoint::get("/admin/v1/overview", Access::Member);
 /// The latest changes of shed levels, newest first.
 pub const SHEDDING: Endpoint<(), Vec<ShedStep>> = Endpoint::get("/admin/v1/shedding", Access::Member);
+/// When Macs joined, were drained, were lost, returned or were removed, newest first.
+pub const PRESENCE: Endpoint<(), Vec<PresenceEvent>> = Endpoint::get("/admin/v1/presence", Access::Member);
 
-pub(crate) const ROUTES: &[Route] = &[OVERVIEW.route, SHEDDING.route];
+pub(crate) const ROUTES: &[Route] = &[OVERVIEW.route, SHEDDING.route, PRESENCE.route];
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -66,6 +68,27 @@ pub struct ShedStep {
     pub name: String,
     pub level: ShedLevel,
     pub reason: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PresenceEvent {
+    pub at_s: u64,
+    /// Name of the node.
+    pub name: String,
+    pub change: PresenceChange,
+    /// May be empty.
+    pub reason: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PresenceChange {
+    Joined,
+    Drained,
+    Reopened,
+    Lost,
+    Returned,
+    Removed,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -34,6 +34,7 @@ pub enum Topic {
     Network,
     Certificate,
     PlainHttp,
+    TeamEndpoint,
     Versions,
     JobStorage,
     Expiry,

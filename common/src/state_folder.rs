@@ -125,6 +125,11 @@ impl StateFolder {
         self.root.join("invitations")
     }
 
+    /// Folder of the operators' sessions on the dashboard.
+    pub fn dashboard_sessions(&self) -> PathBuf {
+        self.root.join("sessions")
+    }
+
     /// The log of a service. `part` is `node` or `coordinator`.
     pub fn service_log(&self, part: impl Display) -> PathBuf {
         self.root.join(format!("{part}.log"))

@@ -34,6 +34,7 @@ fn the_layout_is_the_released_one() {
         (state.clock_jumps(), "clock"),
         (state.sign_in_page(), "page.html"),
         (state.sign_in_invitations(), "invitations"),
+        (state.dashboard_sessions(), "sessions"),
         (state.service_log("node"), "node.log"),
         (state.running_settings("coordinator"), "running-coordinator.json"),
         (state.blobs(), "blobs"),

@@ -6,5 +6,6 @@ pub(crate) mod flows;
 pub(crate) mod job_paces;
 pub(crate) mod job_waits;
 pub(crate) mod ledger;
+pub(crate) mod presence;
 pub(crate) mod recent;
 pub(crate) mod telemetry;

@@ -73,6 +73,7 @@ pub(crate) struct Admin {
     pub(crate) blobs: crate::batches::blobs::Blobs,
     pub(crate) gatherer: Arc<Gatherer>,
     pub(crate) shed_history: ShedHistory,
+    pub(crate) presence: tokio::sync::watch::Receiver<crate::activity::presence::PresenceLog>,
     /// Operator's settings for gates.
     pub(crate) choices: GateOptions,
     /// Log of operators' changes.

@@ -348,7 +348,13 @@ impl Coordinator {
         tasks.spawn(until_stop(stop, awake::run(replica.clone(), listening.clone(), config.node_http)));
         let team_listener = TeamListener::new(config, listening.clone());
         tasks.spawn(until_stop(stop, team_listener.clone().publish(peers.clone())));
+        let (log, presence) = tokio::sync::watch::channel(Default::default());
+        tasks.spawn(until_stop(
+            stop,
+            activity::presence::keep(log, replica.state(), backend.sessions.clone()),
+        ));
         let admin = admin::Admin {
+            presence,
             gatherer: Gatherer::start(&backend, &peers, tasks, stop),
             shed_history: start_shed_history(&backend.replica, tasks, stop),
             backend,

@@ -42,6 +42,7 @@ const READABLE: &[&str] = &[
     "losses",
     "overview",
     "plan",
+    "presence",
     "sampling",
     "shedding",
     "slo",

@@ -132,7 +132,10 @@ fn remove(config: &Config, number: u64, is_move: bool) -> anyhow::Result<()> {
 /// Only a removed coordinator itself knows whether it served the team.
 fn note_closed_endpoint(config: &Config) {
     let status = admin::status(config).ok().filter(|status| status.raft.member);
-    if status.and_then(|status| status.team).is_some_and(|team| team.url.is_none()) {
+    if status
+        .and_then(|status| status.team)
+        .is_some_and(|team| team.url.is_none() && team.unknown_on.is_empty())
+    {
         tables::inform(OPEN_ENDPOINT);
     }
 }

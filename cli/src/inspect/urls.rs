@@ -54,16 +54,29 @@ fn team_line(status: Option<&Status>, has_coordinator: bool) -> String {
     let Some(status) = status else {
         return "The team: unreachable from this machine".to_owned();
     };
+    let Some(team) = &status.team else {
+        return "The team: not shown on a rented machine".to_owned();
+    };
+    let down: Vec<_> = team.down.iter().map(|(name, url)| format!("{name} ({url})")).collect();
+    let down = (!down.is_empty()).then(|| format!("down on {}", down.join(", ")));
     let place = if has_coordinator { "" } else { " on the coordinator's machine" };
-    match status.team.as_ref().map(|team| (&team.url, team.urls.len())) {
-        Some((Some(url), ..=1)) => format!("The team: {url} (needs an API key)"),
-        Some((Some(url), count)) => {
-            format!("The team: {url} (needs an API key; open at {count} coordinators)")
+    match (&team.url, down) {
+        (Some(url), down) => {
+            let open = (team.urls.len() > 1).then(|| format!("; open at {} coordinators", team.urls.len()));
+            let down = down.map(|down| format!("; {down}")).unwrap_or_default();
+            format!("The team: {url} (needs an API key{}){down}", open.unwrap_or_default())
         }
-        Some((None, _)) => {
+        (None, Some(down)) => format!("The team: {down}"),
+        (None, None) if !team.unknown_on.is_empty() => {
+            format!(
+                "The team: unknown; no endpoint is open, except perhaps on {} (unreachable)",
+                team.unknown_on.join(", ")
+            )
+        }
+        (None, None) if team.has_keys => format!("The team: closed; `pomona listen --http`{place} opens it"),
+        (None, None) => {
             format!("The team: closed; `pomona key create NAME`, then `pomona listen --http`{place} opens it")
         }
-        None => "The team: not shown on a rented machine".to_owned(),
     }
 }
 
@@ -89,5 +102,24 @@ mod tests {
             assert_eq!(closed.contains("coordinator's machine"), !has_coordinator);
         }
         assert!(team_line(None, false).contains("unreachable"));
+    }
+
+    #[test]
+    fn only_an_endpoint_that_is_known_to_be_closed_is_called_so() {
+        let line = |team| team_line(Some(&Status { team: Some(team), ..Status::default() }), true);
+        let keyed = TeamEndpoint { has_keys: true, ..TeamEndpoint::default() };
+        assert_eq!(line(keyed.clone()), "The team: closed; `pomona listen --http` opens it");
+        let silent = TeamEndpoint { unknown_on: vec!["mini-3".into()], ..keyed };
+        assert_eq!(
+            line(silent.clone()),
+            "The team: unknown; no endpoint is open, except perhaps on mini-3 (unreachable)"
+        );
+        let dead = TeamEndpoint { down: [("mini-3".into(), "https://c/v1".into())].into(), ..silent };
+        assert_eq!(line(dead.clone()), "The team: down on mini-3 (https://c/v1)");
+        let one_of_two = TeamEndpoint { url: Some("https://a/v1".into()), ..dead };
+        assert_eq!(
+            line(one_of_two),
+            "The team: https://a/v1 (needs an API key); down on mini-3 (https://c/v1)"
+        );
     }
 }

@@ -72,6 +72,12 @@ impl<'a> PullBars<'a> {
 
 pub(crate) fn describe(stage: &Stage) -> String {
     match stage {
+        // Nodes report a pull's other steps in place of a file.
+        Stage::Downloading { file, .. }
+            if matches!(file.split(' ').next(), Some("checking" | "copying" | "unpacking")) =>
+        {
+            file.clone()
+        }
         Stage::Downloading { file, .. } => format!("downloading {file}").trim_end().to_owned(),
         Stage::Copying { waiting: Some(reason), .. } => format!("waiting ({reason})"),
         Stage::Copying { source, .. } => match source {

@@ -17,6 +17,7 @@ use pomona_common::policy::spending::{Account, Windows};
 use pomona_common::{BatchOwner, KeyId, ModelName, Pools, limits};
 use pomona_decide::{ClusterState, Command};
 use pomona_keys::KeySecret;
+use pomona_ledger::{Fact, Ledger};
 
 use super::batches::remove_owner;
 use super::{
@@ -35,6 +36,17 @@ pub(super) fn routes() -> Routes {
         .add(&api::CHANGE, change)
         .add(&api::REVOKE, revoke)
         .add(&api::ROTATE, rotate)
+        .add(&api::FORMER, former)
+}
+
+async fn former(admin: AdminCaller, []: [String; 0], (): ()) -> Result<BTreeMap<KeyId, String>, AdminError> {
+    let facts = admin.peers.ledger().call(Ledger::facts).await.map_err(unavailable)?;
+    let state = admin.backend.replica.known();
+    let names = facts.into_iter().filter_map(|fact| match fact {
+        Fact::Key { id, name } if !state.keys.keys.contains_key(&id) => Some((id, name)),
+        _ => None,
+    });
+    Ok(names.collect())
 }
 
 fn apply(change: TermsChange, terms: &mut KeyTerms) -> Result<(), String> {

@@ -20,7 +20,10 @@ const FORMER_NAME_S: u64 = 7 * 86_400;
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().add(&api::OVERVIEW, overview).add(&api::SHEDDING, shedding)
+    Routes::new()
+        .add(&api::OVERVIEW, overview)
+        .add(&api::SHEDDING, shedding)
+        .add(&api::PRESENCE, |admin, [], ()| ready(Ok(admin.presence.borrow().events.clone())))
 }
 
 fn shedding(admin: AdminCaller, []: [String; 0], (): ()) -> Ready<Result<Vec<ShedStep>, AdminError>> {

@@ -127,7 +127,14 @@ async fn extract<Q: DeserializeOwned, const N: usize>(
         Err(_) if size_of::<Q>() == 0 => serde_json::from_slice(b"null"),
         parsed => parsed,
     };
-    Ok((caller, parameters, body.map_err(bad_request)?))
+    Ok((caller, parameters, body.map_err(|error| bad_request(without_position(&error)))?))
+}
+
+/// A refused value comes from a form or a command, whose user never saw the JSON.
+fn without_position(error: &serde_json::Error) -> String {
+    let (text, position) =
+        (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
+    text.strip_suffix(&position).filter(|_| error.is_data()).unwrap_or(&text).to_owned()
 }
 
 /// Goes through a `Value`, which widens `f32` as the documented JSON has it.

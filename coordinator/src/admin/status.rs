@@ -130,17 +130,30 @@ fn team_endpoint(admin: &AdminCaller) -> TeamEndpoint {
     let passes_own_on =
         admin.peers.served().own_offer.lock().as_ref().is_some_and(|offer| offer.is_passed_on);
 
-    let mut others = admin.peers.offers(&admin.backend.replica);
-    others.retain(|number, _| admin.peers.session(*number).is_some());
-    let mut silent = admin.backend.replica.known().coordinators.clone();
+    let offers = admin.peers.offers(&admin.backend.replica).into_iter();
+    let (mut others, last_known): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        offers.partition(|(number, _)| admin.peers.session(*number).is_some());
+    let state = admin.backend.replica.known();
+    let mut silent = state.coordinators.clone();
     silent.retain(|number, _| *number != admin.peers.number() && !others.contains_key(number));
 
     others.retain(|_, offer| offer.is_open);
     let is_passed_on = passes_own_on || others.values().any(|offer| offer.is_passed_on);
 
     let urls: Vec<String> = own.into_iter().chain(others.into_values().map(|offer| offer.url)).collect();
+    let were_open = last_known.into_iter().filter(|(_, offer)| offer.is_open);
+    let down = were_open
+        .filter_map(|(number, offer)| Some((silent.get(&number)?.name.clone(), offer.url)))
+        .collect();
     let unknown_on = silent.into_values().map(|record| record.name).collect();
-    TeamEndpoint { url: urls.first().cloned(), urls, is_passed_on, unknown_on }
+    TeamEndpoint {
+        url: urls.first().cloned(),
+        urls,
+        is_passed_on,
+        unknown_on,
+        down,
+        has_keys: !state.keys.keys.is_empty(),
+    }
 }
 
 /// Gives each empty node the planner's reason for not placing the most recently used model there.

@@ -1,7 +1,7 @@
 //! Remedies that open ports or look at usual ones, in a network of the test's own.
 
-use pomona_tests::Machine;
 use pomona_tests::lan::Lan;
+use pomona_tests::{Machine, SOON, eventually};
 
 use super::warning::View::Doctor;
 use super::warning::{STATUS, run};
@@ -31,6 +31,40 @@ fn a_coordinator_on_loopback_opens_to_machines_and_to_the_team() {
     let unreached = Doctor.shows(&mini, "10.77.0.10:7712 is unreachable");
     run(&mut desk, &unreached.command());
     unreached.goes(&mini);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn an_endpoint_that_is_down_is_named_and_another_one_opens() {
+    let mut lan = Lan::new();
+    let mut macs = [10, 11, 12].map(|host| Machine::on_lan(&lan.host(&format!("10.77.0.{host}"))));
+    for mac in &mut macs {
+        mac.set("POMONA_MDNS", "false");
+    }
+    let [mut first, mut second, mut third] = macs;
+    first.start_coordinator();
+    STATUS.shows(&first, "coordinator 1 leads");
+    for (mac, name) in [(&mut second, "mini-2"), (&mut third, "mini-3")] {
+        let token = first.json(&["coordinator", "add", "--name", name])["token"].clone();
+        mac.json(&["join", token.as_str().unwrap(), "--coordinator", "10.77.0.10:7712"]);
+        mac.start_coordinator();
+        STATUS.shows(mac, "coordinator 1 leads");
+    }
+    first.json(&["key", "create", "colleague"]);
+    run(&mut third, "pomona listen --http");
+    let alone = Doctor.shows(&first, "only one of 3 coordinators serves the team");
+    eventually("all three vote", SOON, || crate::coordinators::voters(&first) == [1, 2, 3]);
+
+    third.kill();
+    STATUS.shows(&first, "The team: down on mini-3 (https://10.77.0.12:7711/v1)");
+    let down = Doctor.shows(&first, "https://10.77.0.12:7711/v1 on mini-3 is down");
+    run(&mut second, &down.command());
+    STATUS.shows(&first, "The team: https://10.77.0.11:7711/v1 (needs an API key); down on mini-3");
+
+    third.start_coordinator();
+    down.goes(&first);
+    alone.goes(&first);
+    assert_eq!(alone.command(), down.command());
 }
 
 #[test]

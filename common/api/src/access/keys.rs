@@ -18,7 +18,6 @@ pub(crate) use self::line::LineSink;
 pub use self::line::{LineOptions, PendingCharge};
 pub(crate) use self::reservation::KeyReservation;
 use crate::access::key_models::KeyModels;
-use crate::access::operators::Operators;
 use crate::access::proxy_marks::is_proxied;
 use crate::access::response_store::{CallerStore, ResponseStore};
 use crate::http::routes::is_about_machine;
@@ -35,7 +34,6 @@ pub struct Access {
     tenancy: Arc<Mutex<Tenancy>>,
     /// Web pages that may ask.
     origins: Arc<[String]>,
-    operators: Arc<Operators>,
     metrics_keys: Option<Arc<[String]>>,
     responses: Arc<ResponseStore>,
     inner: Arc<Mutex<Inner>>,
@@ -83,7 +81,7 @@ impl Access {
             tenancy: Arc::default(),
             origins: Arc::new([]),
             metrics_keys: None,
-            operators: Arc::default(),
+
             responses: Arc::default(),
             inner: Arc::new(Mutex::new(inner)),
         }
@@ -130,10 +128,6 @@ impl Access {
             (Some((_, key)), None) => key.terms == KeyTerms::default(),
         };
         is_allowed.then_some(()).ok_or(Denied::Metrics)
-    }
-
-    pub(crate) fn operators(&self) -> &Operators {
-        &self.operators
     }
 
     /// The stored responses that a caller may read.

@@ -20,7 +20,7 @@ use pomona_common::StateFolder;
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
-use crate::access::operators::{NotOperator, check_source};
+use crate::access::operators::{self, NotOperator, Operator, check_source};
 use crate::backend::Backend;
 use crate::http::error::json_response;
 use crate::http::routes::ROUTES;
@@ -57,7 +57,7 @@ struct Page<B> {
 pub(crate) fn routes<B: Backend>(backend: Arc<B>, state: &Path, admin: Router) -> Router<Arc<B>> {
     let mut router = Router::new()
         .route("/page/files/{*id}", get(files::file))
-        .route("/page/session", post(sign_in::<B>))
+        .route("/page/session", post(sign_in::<B>).delete(sign_out))
         .route("/page/pulls/{*id}", post(pull::start::<B>))
         .route("/page/pulls", delete(pull::cancel::<B>))
         .route("/page/search", post(search::search::<B>))
@@ -88,6 +88,18 @@ async fn sign_in<B: Backend>(
     check_source(&request)?;
     let body = read_small(request.into_body()).await;
     let secret: String = serde_json::from_slice(&body).unwrap_or_default();
-    let token = page.backend.access().operators().sign_in(&page.state, &secret);
+    let token =
+        tokio::task::spawn_blocking(move || operators::sign_in(&page.state, &secret)).await.ok().flatten();
     Ok(json_response(StatusCode::OK, &json!({ "token": token.ok_or(NotOperator::NoInvitation)? })))
+}
+
+/// A session that has ended already is no error.
+async fn sign_out(axum::Extension(operator): axum::Extension<Option<Operator>>) -> Response {
+    if let Some(operator) = operator
+        && let Err(error) = operator.sign_out().await
+    {
+        let error = format!("cannot end the session: {error}");
+        return json_response(StatusCode::INTERNAL_SERVER_ERROR, &json!({ "error": error }));
+    }
+    axum::response::IntoResponse::into_response(StatusCode::NO_CONTENT)
 }

@@ -14,6 +14,7 @@ use serde_json::json;
 use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
+use crate::access::operators::{Operator, claimed_session};
 use crate::access::proxy_marks::is_direct;
 use crate::backend::default_model::with_aliased_models;
 use crate::backend::{Backend, origin_of};
@@ -57,7 +58,7 @@ pub fn router<B: Backend>(backend: Arc<B>, state: &std::path::Path, admin: Route
             plain(&uri, status, "method_not_allowed", "method not allowed for this path")
         })
         .fallback(not_found)
-        .layer(middleware::from_fn_with_state(backend.clone(), identify::<B>))
+        .layer(middleware::from_fn_with_state((backend.clone(), state.into()), identify::<B>))
         .layer(middleware::from_fn_with_state(backend.clone(), guard::<B>))
         .with_state(backend);
     match cors {
@@ -127,17 +128,21 @@ fn plain(uri: &Uri, status: StatusCode, code: &'static str, message: &str) -> Re
 
 /// Authenticates the caller before anything else is read. Open paths need no key.
 async fn identify<B: Backend>(
-    State(backend): State<Arc<B>>,
+    State((backend, state)): State<(Arc<B>, Arc<std::path::Path>)>,
     mut request: Request,
     next: Next,
 ) -> Response<Body> {
+    let operator = match claimed_session(&state, &request) {
+        Ok(Some(file)) => Operator::of_session(file).await.map(Some),
+        unread => unread.map(|_| None),
+    };
     let path = request.uri().path();
     if let Some(suspension) = backend.suspension().filter(|_| !matches!(path, "/healthz" | "/health")) {
         let text = format!("{suspension}: ask your operator for the team's new URL");
         return plain(request.uri(), StatusCode::SERVICE_UNAVAILABLE, suspension.code(), &text);
     }
 
-    let operator = match backend.access().operators().authenticate(&request) {
+    let operator = match operator {
         Ok(operator) => operator,
         // A page whose session has ended signs in again.
         Err(_) if is_open(path) => None,

@@ -20,7 +20,7 @@ pub(crate) const METRICS: &str = "/metrics";
 
 pub const ROUTES: &[RouteRow] = &[
     row("GET", "/healthz", EVERYBODY, "none"),
-    row("GET", "/health", LOOPBACK, "none"),
+    row("GET", "/health", EVERYBODY, "none"),
     row("GET", METRICS, LOOPBACK, "none"),
     row("GET", "/v1/ready", LOOPBACK, "none"),
     row("GET", "/v1/models", LOOPBACK, "none"),
@@ -94,6 +94,7 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/", EVERYBODY, "none"),
     row("GET", "/page/files/{*id}", EVERYBODY, "none"),
     row("POST", "/page/session", EVERYBODY, "redeems a secret"),
+    row("DELETE", "/page/session", EVERYBODY, "ends its own session"),
     row("GET", "/page/events", LOOPBACK, "none"),
     row("GET", "/page/root", LOOPBACK, "none"),
     row("POST", "/page/markdown", LOOPBACK, "none"),
@@ -101,15 +102,18 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/admin/attention", OPERATOR, "none"),
     row("GET", "/page/admin/batches", OPERATOR, "none"),
     row("GET", "/page/admin/clouds", OPERATOR, "none"),
+    row("GET", "/page/admin/former-keys", OPERATOR, "none"),
     row("GET", "/page/admin/gates", OPERATOR, "none"),
     row("GET", "/page/admin/history/{series}/{span_s}", OPERATOR, "none"),
     row("GET", "/page/admin/keys", OPERATOR, "none"),
     row("GET", "/page/admin/keys/{key}/invitation", OPERATOR, "none"),
+    row("GET", "/page/admin/losses", OPERATOR, "none"),
     row("GET", "/page/admin/nodes/{node}/batches", OPERATOR, "none"),
     row("GET", "/page/admin/nodes/{node}/history/{series}/{span_s}", OPERATOR, "none"),
     row("GET", "/page/admin/nodes/{node}/last-copies", OPERATOR, "none"),
     row("GET", "/page/admin/plan", OPERATOR, "none"),
     row("GET", "/page/admin/plan/explain/{*id}", OPERATOR, "none"),
+    row("GET", "/page/admin/presence", OPERATOR, "none"),
     row("GET", "/page/admin/shedding", OPERATOR, "none"),
     row("GET", "/page/admin/plan/moves", OPERATOR, "none"),
     row("GET", "/page/admin/status", OPERATOR, "none"),
@@ -155,7 +159,7 @@ pub(crate) fn is_batch_api(path: &str) -> bool {
 
 /// Whether a path of a node only reports that machine's own state.
 pub(crate) fn is_about_machine(path: &str) -> bool {
-    ["/health", METRICS, "/v1/ready", "/v1/batch/stats"].contains(&path)
+    [METRICS, "/v1/ready", "/v1/batch/stats"].contains(&path)
 }
 
 /// Whether a path needs no key on any endpoint.

@@ -19,7 +19,7 @@ use crate::http::routes::is_batch_api;
 use crate::{Backend, ROUTES, RouteRow, Tenancy};
 
 /// What a rented machine still serves where keys are required. A new route is closed unless it is added here.
-const OWN_STATE: [&str; 4] = ["/health", "/metrics", "/v1/ready", "/v1/batch/stats"];
+const OWN_STATE: [&str; 3] = ["/metrics", "/v1/ready", "/v1/batch/stats"];
 
 fn key(number: u128) -> KeySecret {
     KeySecret::new(KeyId::from_bits(number), 7)

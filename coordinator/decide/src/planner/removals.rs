@@ -26,7 +26,7 @@ impl<'a> Planning<'a> {
     /// Why a node cannot or must not hold a model, which then does not wait for a replacement.
     pub(super) fn why_impossible(&self, site: &Site<'a>, name: &ModelName) -> Option<String> {
         let Some(model) = self.state.catalogue.get(name) else {
-            return Some("no longer in the catalogue".to_owned());
+            return Some("removed from the cluster".to_owned());
         };
         if site.is_stopped(name) && !site.node.busy.contains(name) {
             return Some(Rejected::Stopped.to_string());
@@ -37,6 +37,9 @@ impl<'a> Planning<'a> {
             // copied.
             Err(Rejected::OtherContents) if site.is_outdated(model) => None,
             Err(Rejected::NotStored) if self.awaits_source(site, name) => None,
+            Err(Rejected::NotStored) if site.node.removed.contains(name) => {
+                Some("removed from its store".to_owned())
+            }
             Err(rejected) => Some(rejected.to_string()),
         }
     }

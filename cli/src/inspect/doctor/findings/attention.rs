@@ -25,6 +25,7 @@ fn has_own_check(facts: &Facts, item: &Item) -> bool {
         }
         Topic::Network | Topic::Certificate => facts.is_coordinator,
         Topic::PlainHttp
+        | Topic::TeamEndpoint
         | Topic::Callers
         | Topic::Ticket
         | Topic::Lease

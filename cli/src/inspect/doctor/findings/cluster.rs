@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pomona_admin::attention::{Item, clocks, cluster as rules};
+use pomona_admin::attention::{Item, clocks, cluster as rules, team_endpoint};
 use pomona_admin::coordinators::CoordinatorStatus;
 use pomona_admin::status::Status;
 use pomona_common::MachineRole;
@@ -144,6 +144,7 @@ pub(super) fn cluster(facts: &Facts) -> Vec<Finding> {
                 all.push(good(what, format!("{subject}, and there is a leader")));
             }
             all.extend(only_coordinator(status).filter(|_| !facts.is_single_mac()));
+            all.extend(team_endpoint::alone(status).map(|item| of_item("team's endpoint", item)));
             all.extend(models(status));
             all.extend(clocks::wrong(status).map(|item| of_item("clock", item)));
             all.extend(rules::mixed_versions(status).map(|item| of_item("versions", item)));

@@ -70,7 +70,7 @@ impl<B: Backend> Viewer<B> {
     async fn next_event(&self) -> Option<Bytes> {
         let access = self.page.backend.access();
         let (caller, cluster) = match &self.operator {
-            Some(operator) if !access.operators().is_signed_in(operator) => return None,
+            Some(operator) if !operator.is_signed_in().await => return None,
             Some(operator) => {
                 let (_, overview) =
                     admin::call(&self.page.admin, &operator.name, Method::GET, "overview", Body::empty())
