@@ -1,5 +1,9 @@
 //! The gates as data: what each measures, when it trips and clears, and what it does and never does about
 //! it. The thresholds are the ones that Pomona promises (docs/reference/thresholds.md).
+//!
+//! The kills gate counts by model. The node blames the model that was loading, or else the largest active one. A kill
+//! that a long prompt explains does not count, because the node limits its memory and prompts instead. Nor does a kill
+//! under systemd that also ends the node.
 
 use std::fmt;
 use std::time::Duration;

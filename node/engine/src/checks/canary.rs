@@ -2,6 +2,8 @@
 //!
 //! A fixed pass on plain operations has to give the logits that it gave at the load. It reads few experts and few rows of
 //! the embeddings, so those are compared by the sums of their bits.
+//!
+//! Encoders, vision towers and drafters have no canary. One that cannot run logs a warning, and counts as passed.
 
 use mlx_rs::error::Exception;
 use mlx_rs::{Array, Dtype};
