@@ -6,7 +6,7 @@
 //!
 //! Each token is a function of prompt, seed and position, so another replica can continue where the last one stopped:
 //! it prefills the prompt and the emitted tokens, and its first token has the next position. No token is lost or
-//! repeated. The tokens are those of an undisturbed run as far as design and rounding allow (docs/concepts/routing.md).
+//! repeated. The tokens are those of an undisturbed run as far as design and rounding allow (docs/reference/api.md).
 //!
 //! An encoding is repeated as a whole until its vectors have been passed on.
 

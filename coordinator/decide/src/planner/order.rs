@@ -7,15 +7,37 @@ use pomona_common::{Class, ModelRecord, NodeId, Request};
 
 use crate::records::placement::ModelPolicy;
 
-/// The strength of a replica's hold on a node's memory, weakest first. `docs/concepts/placement.md` has the table.
+/// The strength of a replica's hold on a node's memory, weakest first. `docs/reference/thresholds.md` has a summary.
+///
+/// A replica has the strongest claim that holds for it. The strongest wanted claim is granted first, on the node whose
+/// strongest victim is weakest, and evicts only weaker claims. An evicted model asks again like any other. Wants of one
+/// claim go by their `Reason`, then a kept model first, then the one requested last.
+///
+/// Three limits hold beside this order (`choice.rs`):
+///
+/// - A laptop evicts only leftovers, except for a request at its own endpoint, or as the only Mac. A Mac whose owner
+///   declines others' requests evicts more only for a request.
+/// - Apart from leftovers and waiting copies, a job share evicts a model only after 15 idle minutes on that Mac, and if
+///   two other shared machines have it loaded. Beside job shares, each model keeps its largest context, which clients
+///   are told, on at least one Mac. Lines that only a larger Mac can hold get a job share without these limits.
+/// - Nothing is evicted for a model that has just failed on that Mac. After failures on two Macs, a model that runs
+///   nowhere evicts only for a request or a pin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Claim {
+    /// Loaded for a job that has ended. It leaves at once if it shortens another model's context.
     Leftover,
+    /// A stored model, or a copy whose source is away or on battery.
     Stored,
+    /// A further replica of a model in demand.
     Spare,
+    /// A further replica of a job's model, until 30 s after the job.
     JobShare,
+    /// Wanted by a policy, by people or by a job; `ORDER` lists the reasons.
     Needed,
+    /// Had a client's request within `MODEL_IN_USE`, ranked by that request's class. A waiting request or line wants
+    /// this claim, and is placed anew if a more urgent class takes the node meanwhile.
     InUse(Reverse<Class>),
+    /// Pinned to the node, or has `--keep always`.
     Fixed,
 }
 
@@ -36,13 +58,19 @@ impl fmt::Display for Claim {
 /// Why the planner wants or keeps a replica, in the order in which it grants them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reason {
+    /// An unmet pin. It also evicts a needed replica that another shared machine can take over.
     Pin,
+    /// A replica within `--replicas`.
     Count,
     /// No node of the team can take a counted replica, so that at least an owner gets the model.
     CountForOwner,
     /// The only place of a model in demand.
     Requested,
+    /// For a model in demand: its first two replicas on shared machines, one that was loaded or used within 15 minutes
+    /// and has run no job's line, or a further stored one while people keep all others busy. Without copies on demand,
+    /// the model needs only one replica. Also a running copy that is not a job's.
     People,
+    /// A job's only replica on a shared machine.
     OnlyForJob,
     JobShare,
     Spare,
