@@ -183,11 +183,17 @@ pub(crate) enum Command {
     #[command(visible_alias = "ls")]
     List(Remote),
     /// Download or import a model, here or on other machines; the same as `model pull`.
+    ///
+    /// It waits up to ten seconds until scripts can use the model. If the endpoint needs a key, set POMONA_API_KEY.
     Pull(PullArguments),
     /// Chat with a model, and pull it first if the cluster lacks it.
     ///
     /// Piped input goes before the message. Without a message, each piped line is one, unless --stdin is given.
     /// With --url it pulls nothing.
+    ///
+    /// It waits up to ten minutes for a pipe's end, and then fails; --stdin waits longer, and `< /dev/null` sends the
+    /// message alone. Node and other programs give it a socket instead: if that stays silent for 5 seconds, it warns
+    /// and sends only the message.
     Run(Run),
     /// Unload a model to free its memory; the next request loads it again.
     ///
@@ -247,6 +253,10 @@ pub(crate) enum Command {
         command: TicketCommand,
     },
     /// Sum up a month by key, model and machine: tokens, waiting times, energy, rent and clouds.
+    ///
+    /// Finding no machine counts as a miss only in classes with a TTFT budget, and not if a header limited the request
+    /// to certain machines. An endpoint that is down records nothing. An answer that moved is listed under its last
+    /// machine, without the energy used before the move.
     Report(Report),
     /// Show or change the service levels of each class: queue length, waiting time, time to first token, and tokens
     /// per second.
@@ -286,6 +296,8 @@ pub(crate) enum Command {
         report: Option<PathBuf>,
     },
     /// Talk to a model; the answer streams into the terminal. POMONA_API_KEY is sent if it is set.
+    ///
+    /// Given a message, it ignores piped input unless you add --stdin.
     Chat(Chat),
     /// Answer every row of a CSV or JSONL file, in a job that outlives this command.
     ///

@@ -13,7 +13,7 @@ MAX_LENGTH_DIFFERENCE = 0.02
 MAX_KNOWN_LOSS_TOKENS = 8192
 
 OTHER_TOOLS = "the tools differ from some point on, and no checkpoint lies there"
-# The requests that may miss, by model, agent and step. docs/reference/scenarios.md lists them too.
+# The requests that may miss, by model, agent and step. docs/development/tests.md lists them too.
 KNOWN_MISSES = {
     ("qwen3.6", "claude", "subagent's task"): OTHER_TOOLS,
     ("qwen3.6", "codex", "subagent's task"): OTHER_TOOLS,

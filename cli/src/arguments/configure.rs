@@ -75,6 +75,10 @@ pub(crate) enum EngineCommand {
     /// You start, update and stop that server yourself. Its model joins the cluster's, its answers go through `/v1`,
     /// and the node limits its parallel requests. It gets the GPU to itself: the node's own engine stops, because two
     /// programs that compute on one Mac's GPU can crash the Mac.
+    ///
+    /// The model counts as not loaded while the server refuses connections, does not list it, or answers 503 at
+    /// /health. If the server fails a request and then answers a tiny one, other Macs are tried, and then the client
+    /// gets 500.
     Adopt {
         /// Its address, such as http://127.0.0.1:8080/v1 or localhost:11434.
         url: String,
@@ -86,7 +90,12 @@ pub(crate) enum EngineCommand {
         name: Option<String>,
         /// Parallel requests; by default the server's number, or 2.
         ///
-        /// One of several slots stays free of batch work, which the server cannot interrupt.
+        /// One of several slots stays free of batch work, which the server cannot interrupt. Of four or more, the last
+        /// free one is for editors.
+        ///
+        /// Without this flag, slots that share one context (llama-server, LM Studio's GGUF models) start a request only
+        /// if its prompt and `max_tokens` fit beside the running ones, because a full context aborts them all. A lone
+        /// request always starts, and one that fails beside others is tried again alone.
         #[arg(long)]
         slots: Option<u32>,
         /// Longest prompt and answer together, in tokens; by default the server's number, or 32768.

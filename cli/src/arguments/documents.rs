@@ -32,6 +32,10 @@ pub(crate) struct Report {
     ///
     /// Items are energy (per kWh), rent (per hour), purchase (of a mini), and input, cached_input and output (per
     /// million tokens elsewhere). The name is a machine or a model, or empty for all.
+    ///
+    /// The item `minimum_hours` is no price, but the hours that a provider bills at least. Rent runs from a Mac's
+    /// joining until it leaves or its lease ends. A machine's energy is divided equally among its running answers. Idle
+    /// time, and machines without a power sensor, count no energy.
     #[arg(long)]
     pub(crate) prices: Option<PathBuf>,
     /// Encoding of the price list if it is not UTF-8, such as windows-1252 or macintosh. A byte order mark overrules it.

@@ -11,7 +11,8 @@ pub(crate) struct Launch {
     /// The coding agent to start. It gets POMONA_API_KEY if that is set.
     #[arg(value_parser = PossibleValuesParser::new(Tool::ALL.map(Tool::program)).try_map(tool))]
     pub(crate) tool: Tool,
-    /// A name or alias; by default the largest chat model that fits, preferably one on this machine.
+    /// A name or alias; by default the model of the alias `default`, else the largest chat model that fits, preferably
+    /// one on this machine.
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     pub(crate) model: Option<String>,
     #[command(flatten)]

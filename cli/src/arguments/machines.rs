@@ -29,6 +29,8 @@ pub(crate) enum NodeCommand {
         yes: bool,
     },
     /// Place no more models on a node; it keeps those it has, and still answers requests.
+    ///
+    /// The node stays cordoned until `pomona node uncordon`.
     Cordon {
         /// Its name or id, as `pomona nodes` shows it.
         node: String,
@@ -40,6 +42,8 @@ pub(crate) enum NodeCommand {
     },
     /// Move all work off a node. Idle models leave once other nodes hold them, the rest at the deadline;
     /// answers that still run then continue elsewhere. Models that no other node stores are copied first.
+    ///
+    /// The node stays drained until `pomona node uncordon`.
     Drain {
         /// Its name or id, as `pomona nodes` shows it; this machine by default.
         node: Option<String>,
@@ -143,6 +147,10 @@ pub(crate) enum CoordinatorCommand {
     /// Create a token that makes one machine a coordinator. It is shown only once.
     ///
     /// It gives access to the cluster's certificate authority: its holder can impersonate the cluster.
+    ///
+    /// The new coordinator opens the team's endpoint too, if another one serves it on all interfaces with the cluster's
+    /// certificate. It stays closed on a laptop, and if the others use plain HTTP, your own certificate or
+    /// `security.metrics_keys`: set it up there, and run `pomona listen --http`.
     Add {
         /// Lifetime of the token, in minutes.
         #[arg(long, default_value_t = 10)]
@@ -154,6 +162,9 @@ pub(crate) enum CoordinatorCommand {
     /// List the coordinators: which lead, vote, follow, and are reachable.
     List,
     /// Remove a coordinator from the cluster, reachable or not.
+    ///
+    /// It first waits until another coordinator has its usage records. If none can take them, it warns, and they stay
+    /// in the removed coordinator's folder `ledger`.
     Remove {
         /// Its number, as `pomona coordinator list` shows it.
         number: u64,
@@ -162,6 +173,9 @@ pub(crate) enum CoordinatorCommand {
         yes: bool,
     },
     /// Remove this machine's coordinator: the others take over.
+    ///
+    /// It first waits until another coordinator has its usage records. If none can take them, it warns, and they stay
+    /// in the removed coordinator's folder `ledger`.
     Move {
         /// Do not ask for confirmation on a terminal.
         #[arg(long)]

@@ -124,7 +124,7 @@ async fn where_a_mark_needs_no_key_it_does_not_admit_a_foreign_host() {
 
 #[tokio::test]
 async fn the_manuals_nginx_block_marks_requests_and_waits_for_long_answers() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/dashboard.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/networks.md");
     let page = std::fs::read_to_string(page).unwrap();
     let block = page.split_once("```nginx\n").unwrap().1.split_once("```").unwrap().0;
     assert!(block.contains("proxy_read_timeout 1h;"), "nginx's default cuts answers at 60 s");
