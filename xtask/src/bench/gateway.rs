@@ -25,6 +25,9 @@ const PAIRS: usize = 4000;
 /// Connections that send as fast as answers come.
 const CONNECTIONS: usize = 32;
 const SECONDS: u64 = 10;
+const WARM_UP_SECONDS: u64 = 1;
+/// The time over which CPU time is counted: a whole flood, with its warm-up.
+const FLOOD_SECONDS: f64 = (WARM_UP_SECONDS + SECONDS) as f64;
 /// LiteLLM does not start without a key. A cluster without keys ignores it.
 const KEY: &str = "sk-litellm-bench";
 
@@ -63,7 +66,7 @@ fn measure(programs: &Path, litellm: Option<&Path>) -> anyhow::Result<(Value, Va
         proxy.zip(proxy_pairs).map(|(proxy, pairs)| litellm_figures(&proxy, &pairs, name)).transpose()?;
     pin(std::process::id(), &all)?;
 
-    let requests = through * SECONDS as f64;
+    let requests = through * FLOOD_SECONDS;
     let mut figures = json!({
         "cores": cores,
         "pairs": PAIRS,
@@ -72,7 +75,7 @@ fn measure(programs: &Path, litellm: Option<&Path>) -> anyhow::Result<(Value, Va
         "added_p95_ms": quantile(&added, 0.95),
         "straight_to_node_req_s": straight,
         "through_coordinator_req_s": through,
-        "coordinator_core_share": used / SECONDS as f64,
+        "coordinator_core_share": used / FLOOD_SECONDS,
         "coordinator_us_per_request": used * 1e6 / requests,
         "coordinator_alone_would_do_req_s": requests / used,
         "coordinator_rss_mb": resident_mb(coordinator.id())?,
@@ -118,7 +121,7 @@ fn litellm_figures(proxy: &Server, pairs: &[(f64, f64)], model: &str) -> anyhow:
         "added_p50_ms": quantile(&added, 0.5),
         "added_p95_ms": quantile(&added, 0.95),
         "req_s": rate,
-        "us_per_request": used * 1e6 / (rate * SECONDS as f64),
+        "us_per_request": used * 1e6 / (rate * FLOOD_SECONDS),
         "rss_mb": resident_mb(proxy.process.id())?,
     }))
 }
@@ -192,7 +195,7 @@ fn flood(port: u16, model: &str) -> anyhow::Result<f64> {
                 })
             })
             .collect();
-        std::thread::sleep(Duration::from_secs(1));
+        std::thread::sleep(Duration::from_secs(WARM_UP_SECONDS));
         let (before, began) = (answers.load(Ordering::Relaxed), Instant::now());
         std::thread::sleep(Duration::from_secs(SECONDS));
         let done = answers.load(Ordering::Relaxed) - before;
