@@ -6,11 +6,16 @@ use super::template::{fill, load};
 use super::{cell, failures, items, number, table_of};
 
 const TEMPLATE: &str = include_str!("page.md");
+/// The rows of the opening table, which replace `{answers}`.
+const ANSWERS: &str = include_str!("answers.md");
 const UNLABELLED: &str = "Further figures of this run:";
 
 pub(super) fn page() -> anyhow::Result<String> {
     let (head, parts) = load(TEMPLATE)?;
-    let mut page = vec![head.trim_end().to_owned()];
+    let (_, answers) = load(ANSWERS)?;
+    let answers: Vec<String> = answers.iter().map(|part| fill(part.template, &part.result).0).collect();
+
+    let mut page = vec![head.trim_end().replace("{answers}", &answers.join("\n"))];
     page.extend(parts.iter().map(|part| section(part.template, &part.result)));
     Ok(page.join("\n\n") + "\n")
 }
