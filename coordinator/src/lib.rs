@@ -349,10 +349,9 @@ impl Coordinator {
         let team_listener = TeamListener::new(config, listening.clone());
         tasks.spawn(until_stop(stop, team_listener.clone().publish(peers.clone())));
         let (log, presence) = tokio::sync::watch::channel(Default::default());
-        tasks.spawn(until_stop(
-            stop,
-            activity::presence::keep(log, replica.state(), backend.sessions.clone()),
-        ));
+        let sessions = backend.sessions.clone();
+        let noting = activity::presence::keep(log, replica.state(), move |id| sessions.link(id));
+        tasks.spawn(until_stop(stop, noting));
         let admin = admin::Admin {
             presence,
             gatherer: Gatherer::start(&backend, &peers, tasks, stop),

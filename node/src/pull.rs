@@ -18,6 +18,7 @@ mod retry;
 mod search;
 mod source;
 mod staging;
+mod stray_adapter;
 mod template;
 mod tower;
 mod transfer;

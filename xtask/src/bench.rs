@@ -141,8 +141,12 @@ fn measure(kind: Kind, rounds: Option<NonZero<usize>>, gpu: &GpuOptions) -> anyh
     let programs = match figures::given_programs() {
         Some(folder) => {
             anyhow::ensure!(
-                kind.is_modelled() || matches!(kind, Kind::Agent | Kind::Before),
-                "{} is only for `bench cluster`, `sharing`, `recovery`, `network`, `laptop`, `prefills`, `agent` and `before`",
+                kind.is_modelled()
+                    || matches!(
+                        kind,
+                        Kind::Agent | Kind::Before | Kind::Engine | Kind::Speculation | Kind::Cache
+                    ),
+                "{} is only for `bench cluster`, `sharing`, `recovery`, `network`, `laptop`, `prefills`, `agent`, `engine`, `speculation`, `cache` and `before`",
                 figures::PROGRAMS_VARIABLE
             );
             mlx::ensure()?;

@@ -72,7 +72,7 @@ pub struct PastRequest {
     pub fingerprint: Option<String>,
     /// The seed and the sampling in force, as a request's fields.
     pub sampling: Option<Map<String, Value>>,
-    /// Of all its answers, in OpenAI's words.
+    /// The reason for each answer's end, in OpenAI's words.
     #[serde(default)]
     pub finish_reasons: Vec<String>,
 }

@@ -12,8 +12,6 @@ use pomona_common::NodeId;
 use pomona_decide::{Availability, ClusterState, Presence, presence};
 use tokio::sync::watch;
 
-use crate::nodes::sessions::Sessions;
-
 const KEPT_EVENTS: usize = 200;
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for a first session, after a node's join or this coordinator's start.
@@ -21,7 +19,7 @@ const CONNECT_WITHIN_S: u64 = 30;
 
 /// A node's session at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Link {
+pub(crate) enum Link {
     Open,
     Ended,
     /// The node has said that it stops.
@@ -102,16 +100,11 @@ impl PresenceLog {
 pub(crate) async fn keep(
     log: watch::Sender<PresenceLog>,
     mut states: watch::Receiver<Arc<ClusterState>>,
-    sessions: Arc<Sessions>,
+    link: impl Fn(NodeId) -> Link,
 ) {
-    let link = |id| match sessions.get(id) {
-        Some(_) => Link::Open,
-        None if sessions.was_stopped(id) => Link::Stopped,
-        None => Link::Ended,
-    };
     loop {
         let state = states.borrow_and_update().clone();
-        log.send_modify(|log| log.observe(&state, link, wall_s()));
+        log.send_modify(|log| log.observe(&state, &link, wall_s()));
         drop(state);
         if let Ok(Err(_)) = tokio::time::timeout(LOOK_INTERVAL, states.changed()).await {
             return;

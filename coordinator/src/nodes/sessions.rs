@@ -13,6 +13,7 @@ use pomona_link::{CloseCode, LinkError};
 use pomona_raft::Replica;
 
 use crate::activity::flows::Flows;
+use crate::activity::presence::Link;
 use crate::activity::telemetry::Collector;
 use crate::nodes::connected::Connected;
 use crate::nodes::copy_orders::{LastCopyOrders, VersionOrders};
@@ -60,6 +61,14 @@ impl Sessions {
 
     pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Connected>> {
         self.lock().get(&id).cloned()
+    }
+
+    pub(crate) fn link(&self, id: NodeId) -> Link {
+        match self.get(id) {
+            Some(_) => Link::Open,
+            None if self.was_stopped(id) => Link::Stopped,
+            None => Link::Ended,
+        }
     }
 
     pub(crate) fn was_stopped(&self, id: NodeId) -> bool {

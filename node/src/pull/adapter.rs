@@ -11,9 +11,6 @@ use super::staging::{self, check_disk, check_volume};
 use super::{Hub, HubSource, Progress, PullError, Puller, io_error};
 use crate::store::{check_name, unpack_folder};
 
-pub(super) const REFUSAL: &str =
-    "it is a LoRA adapter, not a whole model: run `pomona pull BASE --adapter ADAPTER --name NAME`";
-
 /// An adapter that a pull adds to the model which it stores.
 #[derive(Debug)]
 pub struct PulledAdapter {
@@ -83,17 +80,4 @@ impl Puller {
         let _ = fs::remove_dir(&unpacked);
         Ok(PulledAdapter { adapter: read?, is_unpublished: files.iter().any(|file| file.is_private) })
     }
-}
-
-pub(super) fn is_adapter_file(name: &str) -> bool {
-    // mlx-lm numbers its checkpoints: `0000100_adapters.safetensors`.
-    let is_of_mlx_lm = name.ends_with("adapters.safetensors") && !name.contains('/');
-    is_of_mlx_lm || matches!(name, "adapter_config.json" | "adapter_model.safetensors" | "adapter_model.bin")
-}
-
-/// Only the operator knows whether the weights include it.
-pub(super) fn warn_left_out() {
-    tracing::warn!(
-        "the LoRA adapter beside the model is left out: unless the weights include it, name it with --adapter"
-    );
 }

@@ -19,7 +19,7 @@ use super::download::{Downloads, Opened, RemoteFile, header};
 use super::gguf_choice::is_gguf;
 use super::source::{HubSource, is_path, url_at};
 use super::{
-    PullError, Retries, adapter, is_plain, is_safetensors, json, stored_name, tower, without_secrets,
+    PullError, Retries, is_plain, is_safetensors, json, stored_name, stray_adapter, tower, without_secrets,
 };
 
 const PUBLIC_HUB: &str = "https://huggingface.co";
@@ -240,8 +240,8 @@ impl Hub {
     pub fn snapshot(&self, source: &HubSource) -> Result<Snapshot, PullError> {
         let (listing, mut files) = self.model_files(source)?;
         let has_safetensors = files.iter().any(|file| is_safetensors(&file.remote.name));
-        let has_adapter =
-            has_safetensors && listing.entries.iter().any(|entry| adapter::is_adapter_file(&entry.path));
+        let has_adapter = has_safetensors
+            && listing.entries.iter().any(|entry| stray_adapter::is_adapter_file(&entry.path));
         drop_leftovers(&listing.downloads, &mut files)?;
         Ok(Snapshot {
             endpoint: self.recorded_endpoint(),

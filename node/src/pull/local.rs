@@ -12,7 +12,7 @@ use pomona_store::links::DanglingLink;
 use pomona_store::{Modelfile, git_lfs};
 
 use super::gguf_choice::part;
-use super::{Progress, PullError, Puller, adapter, io_error, is_safetensors};
+use super::{Progress, PullError, Puller, io_error, is_safetensors, stray_adapter};
 
 /// Files of one folder that are looked at.
 const MAX_FILES: usize = 4096;
@@ -55,7 +55,9 @@ impl Puller {
         } else {
             git_lfs::refuse_pointer(path)?;
             match path.file_name().and_then(|name| name.to_str()) {
-                Some(name) if adapter::is_adapter_file(name) => Err(no_model(path, adapter::REFUSAL)),
+                Some(name) if stray_adapter::is_adapter_file(name) => {
+                    Err(no_model(path, stray_adapter::REFUSAL))
+                }
                 _ => Err(no_model(path, "neither GGUF nor a wheel")),
             }
         }
@@ -67,17 +69,17 @@ impl Puller {
         folder: &Path,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
-        let has_adapter = has_file(folder, adapter::is_adapter_file);
+        let has_adapter = has_file(folder, stray_adapter::is_adapter_file);
         let has_safetensors = has_file(folder, is_safetensors);
         let imported = match only_gguf(folder) {
             // Some repositories of GGUF files have the original's config.json.
             Ok(gguf) if !has_safetensors => self.import_gguf(name, &gguf, progress),
-            Err(_) if has_adapter && !has_safetensors => Err(no_model(folder, adapter::REFUSAL)),
+            Err(_) if has_adapter && !has_safetensors => Err(no_model(folder, stray_adapter::REFUSAL)),
             Err(error) if !folder.join("config.json").exists() => Err(error),
             _ => self.copy_folder(name, folder, progress),
         }?;
         if has_adapter && self.adapter.is_none() {
-            adapter::warn_left_out();
+            stray_adapter::warn_left_out();
         }
         Ok(imported)
     }

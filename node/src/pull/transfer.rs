@@ -13,7 +13,7 @@ use super::checksum::Checksum;
 use super::download::length;
 use super::hub::{HubFile, Snapshot};
 use super::staging::{Staging, check_disk};
-use super::{Progress, PullError, Puller, adapter, io_error, is_safetensors, tower};
+use super::{Progress, PullError, Puller, io_error, is_safetensors, stray_adapter, tower};
 use crate::store::{self, ORIGIN, hub_origin};
 
 /// First read of a weight file, which holds the header of most.
@@ -44,7 +44,7 @@ impl Puller {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
         if snapshot.has_adapter && self.adapter.is_none() {
-            adapter::warn_left_out();
+            stray_adapter::warn_left_out();
         }
         Staging::run(&self.models, name, |staging| {
             let mut transfer = Transfer {

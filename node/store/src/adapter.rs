@@ -17,6 +17,8 @@ use serde_json::{Value, json};
 
 use self::config::AdapterConfig;
 use self::factors::Factors;
+use crate::fine_tune::MODEL_TYPE;
+pub use crate::fine_tune::{FACTOR_ENDS, is_factor};
 use crate::folder::JSON_LIMIT;
 use crate::limited::{read_config, read_limited};
 use crate::normalize::replace;
@@ -29,14 +31,9 @@ pub const WEIGHT_FILES: [&str; 2] = ["adapters.safetensors", "adapter_model.safe
 /// Trainers save these beside an adapter. They are what it was trained with, so they replace the base's.
 pub const TEXT_FILES: [&str; 4] =
     ["tokenizer.json", TOKENIZER_CONFIG, TEMPLATE_FILE, "generation_config.json"];
-/// The ends of the stored tensors' names.
-pub const FACTOR_ENDS: [&str; 2] = [".lora_a", ".lora_b"];
 
 const SHARD: &str = "model-adapter.safetensors";
 const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
-/// The `model_type` of a stored fine-tune, whose `base` is the base's configuration. Earlier versions would ignore the
-/// adapter's tensors, and serve the base. They refuse an unknown type, and quote it.
-const MODEL_TYPE: &str = "a fine-tune with an adapter, which needs Pomona 0.11.0";
 /// An adapter is read into memory. One of rank 256 for all layers of a 9B model has 2.6 GB in f32.
 pub const MAX_BYTES: u64 = 4 << 30;
 const MAX_TEXT_BYTES: u64 = pomona_common::limits::TEXT_BUNDLE_BYTES as u64;
@@ -204,20 +201,4 @@ fn weights_in(folder: &Path, name: &str) -> Result<PathBuf, StoreError> {
 
 fn chat_template(folder: &Path) -> Result<String, StoreError> {
     template_of(folder, &text::optional_json(&folder.join(TOKENIZER_CONFIG))?)
-}
-
-/// The base's configuration, if this is the `config.json` of a stored fine-tune.
-pub(crate) fn base_config(json: &[u8]) -> Option<Vec<u8>> {
-    let config: Value = serde_json::from_slice(json).ok()?;
-    (config["model_type"] == MODEL_TYPE).then(|| config["base"].to_string().into_bytes())
-}
-
-/// As [`base_config`], for a parsed file. Another model's stays as it is.
-pub(crate) fn into_base(mut config: Value) -> Value {
-    if config["model_type"] == MODEL_TYPE { config["base"].take() } else { config }
-}
-
-/// Whether a stored tensor is an adapter's.
-pub fn is_factor(name: &str) -> bool {
-    FACTOR_ENDS.iter().any(|end| name.ends_with(end))
 }

@@ -14,7 +14,7 @@ use crate::encoder::{self, EncoderConfig};
 use crate::header::{self, TensorFile, TensorInfo};
 use crate::limited::{read_config, read_limited};
 use crate::ngram_table::NgramTable;
-use crate::{StoreError, adapter, digest, mtp, names, text};
+use crate::{StoreError, digest, fine_tune, mtp, names, text};
 
 /// Longest JSON file that is read from a folder, tokenizers apart.
 pub(crate) const JSON_LIMIT: u64 = 16 * 1024 * 1024;
@@ -27,7 +27,7 @@ pub struct ModelFolder {
     pub config: DecoderConfig,
     /// `None` for a chat model.
     pub encoder: Option<EncoderConfig>,
-    /// Whether it is a fine-tune whose weights include an [adapter].
+    /// Whether it is a fine-tune whose weights include an [adapter](crate::adapter).
     pub has_adapter: bool,
     /// The files that hold the weights.
     pub files: Vec<TensorFile>,
@@ -53,13 +53,13 @@ impl ModelFolder {
         json: &[u8],
         read_files: fn(&Path) -> Result<Vec<TensorFile>, StoreError>,
     ) -> Result<Self, StoreError> {
-        let base = adapter::base_config(json);
+        let base = fine_tune::base_config(json);
         let (config, encoder) = encoder::parse(base.as_deref().unwrap_or(json))
             .map_err(|problem| StoreError::invalid(&path.join("config.json"), problem))?;
         let files = read_files(path)?;
         shards::check(path, &files)?;
         let tensors = files.iter().flat_map(|file| &file.tensors);
-        if base.is_some() && !tensors.clone().any(|(name, _)| adapter::is_factor(name)) {
+        if base.is_some() && !tensors.clone().any(|(name, _)| fine_tune::is_factor(name)) {
             return Err(StoreError::invalid(path, "its adapter is missing: pull the model again"));
         }
         let of_head = tensors.filter(|(name, _)| names::of_mtp_head(name).is_some());
@@ -212,7 +212,7 @@ impl ModelFolder {
 /// Reads the configuration of a folder's architecture, which for a fine-tune is its base's.
 pub(crate) fn architecture_config(folder: &Path) -> Result<Vec<u8>, StoreError> {
     let json = read_config(&folder.join("config.json"), JSON_LIMIT)?;
-    Ok(adapter::base_config(&json).unwrap_or(json))
+    Ok(fine_tune::base_config(&json).unwrap_or(json))
 }
 
 /// Reads the headers of a folder's weight files; tensors keep the names that they have there.

@@ -39,7 +39,7 @@ pub fn sampling_defaults(folder: &Path) -> Result<SamplingDefaults, StoreError> 
 
 fn family_sampling(folder: &Path) -> Result<Option<FamilySampling>, StoreError> {
     let Some(section) =
-        config::text_section(crate::adapter::into_base(read_json(&folder.join("config.json"))?))
+        config::text_section(crate::fine_tune::into_base(read_json(&folder.join("config.json"))?))
     else {
         return Ok(None);
     };

@@ -11,6 +11,7 @@ mod config_gguf;
 pub mod digest;
 mod encoder;
 pub mod error;
+mod fine_tune;
 pub mod folder;
 mod generation_config;
 pub mod gguf;

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::folder::{ModelFolder, architecture_config};
 use crate::layer_kind::LayerKind;
-use crate::{SUPPORTED_MODELS_HINT, StoreError, adapter, mtp, preflight, text, with_working_encoders};
+use crate::{SUPPORTED_MODELS_HINT, StoreError, fine_tune, mtp, preflight, text, with_working_encoders};
 
 /// Tensor that is computed from the configuration; old files have it.
 const COMPUTED_TENSOR: &str = "rotary_emb.inv_freq";
@@ -63,7 +63,7 @@ impl ModelFolder {
     /// Whether the engine reads a tensor, or can do without it.
     fn takes(&self, name: &str) -> bool {
         // The engine refuses a factor that it does not apply.
-        if adapter::is_factor(name) {
+        if fine_tune::is_factor(name) {
             return self.has_adapter;
         }
         let layers = self.config.num_hidden_layers;

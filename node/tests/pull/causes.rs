@@ -30,7 +30,7 @@ fn an_adapter_is_named_in_a_folder_as_a_file_and_on_the_hub() {
             import(&with_config, "").unwrap_err(),
             Site::new(adapter).refusal(""),
         ] {
-            assert!(refusal.contains("LoRA adapter") && refusal.contains("mlx_lm.fuse"), "{refusal}");
+            assert!(refusal.contains("LoRA adapter") && refusal.contains("--adapter"), "{refusal}");
         }
     }
 }

@@ -88,7 +88,7 @@ struct Record {
     fingerprint: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sampling: Option<SamplingRecord>,
-    /// Of all its answers, in OpenAI's words.
+    /// The reason for each answer's end, in OpenAI's words.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     finish_reasons: BTreeSet<&'static str>,
     /// Disk cache hits and drafts of each finished answer. Only in memory, for the page.

@@ -6,7 +6,7 @@ use pomona_store::text::tokenizer_subfiles;
 
 use crate::pull::gguf_choice::{self, GgufChoice, is_gguf};
 use crate::pull::source::HubSource;
-use crate::pull::{adapter, is_safetensors, stored_name, tower, wanted};
+use crate::pull::{is_safetensors, stored_name, stray_adapter, tower, wanted};
 
 /// Folders that a refusal lists.
 const MAX_LISTED: usize = 10;
@@ -44,9 +44,9 @@ pub(super) fn select<'a>(all: &[&'a str], source: &HubSource) -> Result<Selectio
 
 fn refusal(all: &[&str], paths: &[&str], source: &HubSource, missing: &str) -> String {
     if !paths.iter().any(|path| is_safetensors(path))
-        && paths.iter().any(|path| adapter::is_adapter_file(path))
+        && paths.iter().any(|path| stray_adapter::is_adapter_file(path))
     {
-        return adapter::REFUSAL.to_owned();
+        return stray_adapter::REFUSAL.to_owned();
     }
     let problem = match &source.folder {
         Some(folder) if paths.is_empty() => format!("it has no folder `{folder}`"),
