@@ -93,7 +93,10 @@ fn the_manual_leads_from_variables_to_a_report() {
     follow(&laptop, "accept", "Read and share the result");
 
     fs::copy(root().join("docs/prices.csv"), laptop.path("prices.csv")).unwrap();
-    follow(&laptop, "report", "See this month");
+    // The page has the figures of another team.
+    let shown = &transcript::sections(&page("report"))[0].commands[0];
+    let table = printed(&laptop, &shown.line);
+    assert!(transcript::matches("Pomona in …, so far\n…\n laptop …\n mini-9 …\n…\n", &table), "{table}");
     follow(&laptop, "report", "Save a report");
 
     laptop.json(&["knobs", "rollback", "1"]);
