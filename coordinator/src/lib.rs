@@ -350,7 +350,8 @@ impl Coordinator {
         tasks.spawn(until_stop(stop, team_listener.clone().publish(peers.clone())));
         let (log, presence) = tokio::sync::watch::channel(Default::default());
         let sessions = backend.sessions.clone();
-        let noting = activity::presence::keep(log, replica.state(), move |id| sessions.link(id));
+        let file = config.state_folder().coordinator().join(format!("presence-{}.json", authority.cluster()));
+        let noting = activity::presence::keep((log, file), replica.state(), move |id| sessions.link(id));
         tasks.spawn(until_stop(stop, noting));
         let admin = admin::Admin {
             presence,

@@ -22,6 +22,14 @@ pub(super) fn down(status: &Status) -> Vec<Item> {
             }
         }
     };
+    // A coordinator knows no offer from before its start. A cluster without keys has never served a team.
+    if team.url.is_none() && team.down.is_empty() && team.has_keys && !team.unknown_on.is_empty() {
+        let problem = format!(
+            "no endpoint of the team answers: it is unknown whether {} had one",
+            team.unknown_on.join(", ")
+        );
+        return vec![Item::new(Warn, problem, "start the unreachable coordinators")];
+    }
     team.down.iter().map(item).collect()
 }
 

@@ -48,7 +48,8 @@ document.addEventListener("visibilitychange", follow);
 /** @param {MessageEvent<{token?: string, isNew?: boolean, ended?: string}>} message An offer, an end, or a request. */
 tabs.onmessage = ({ data }) => {
   const { authorization, [SESSION_HEADER]: own } = credentials();
-  if (data.ended) return own === data.ended && forgetViewer();
+  // Nobody was asked about this tab's secrets, so they wait unseen for the next operator, as after an expiry.
+  if (data.ended) return own === data.ended && becomeGuest("");
   if (!data.token) return own && tabs.postMessage({ token: own });
   // A tab that was given an API key keeps it.
   if (!authorization && (!own || data.isNew)) signIn({ [SESSION_HEADER]: data.token });

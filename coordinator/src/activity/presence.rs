@@ -1,16 +1,20 @@
 //! When Macs joined, were drained, were lost, returned or were removed, for the page.
 //!
-//! The replicated state has the times of joins and removals. The other changes are those that this process has seen.
+//! The replicated state has the times of joins and removals. The other changes are those that this coordinator has
+//! seen, and a file keeps them over its restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_admin::overview::{PresenceChange, PresenceEvent};
 use pomona_clocks::wall_s;
-use pomona_common::NodeId;
+use pomona_common::{NodeId, durable};
 use pomona_decide::{Availability, ClusterState, Presence, presence};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 const KEPT_EVENTS: usize = 200;
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,15 +30,16 @@ pub(crate) enum Link {
     Stopped,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Seen {
-    /// From then on a missing session counts as a loss.
-    expected_s: u64,
+    /// From then on a missing session counts as a loss. `None` after this coordinator's start.
+    #[serde(skip)]
+    expected_s: Option<u64>,
     is_lost: bool,
     is_drained: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PresenceLog {
     /// Newest first.
     pub(crate) events: Vec<PresenceEvent>,
@@ -43,10 +48,12 @@ pub(crate) struct PresenceLog {
 }
 
 impl PresenceLog {
-    /// Notes what has changed since the last call. Pure.
-    fn observe(&mut self, state: &ClusterState, link: impl Fn(NodeId) -> Link, now_s: u64) {
+    /// Notes what has changed since the last call, and returns whether anything has. Pure.
+    fn observe(&mut self, state: &ClusterState, link: impl Fn(NodeId) -> Link, now_s: u64) -> bool {
         use PresenceChange::{Drained, Joined, Lost, Removed, Reopened, Returned};
+        let mut has_changed = false;
         let mut note = |at_s, name: &str, change, reason: &str| {
+            has_changed = true;
             self.events
                 .insert(0, PresenceEvent { at_s, name: name.to_owned(), change, reason: reason.to_owned() });
         };
@@ -54,12 +61,8 @@ impl PresenceLog {
         for (&id, node) in &state.nodes {
             let availability = state.availability(id, now_s);
             let seen = self.nodes.entry(id).or_insert_with(|| {
-                note(node.joined_s, &node.name, Joined, &format!("its role is {}", node.role));
-                Seen {
-                    expected_s: now_s + CONNECT_WITHIN_S,
-                    is_lost: false,
-                    is_drained: availability.is_draining(),
-                }
+                note(node.joined_s, &node.name, Joined, "");
+                Seen { expected_s: None, is_lost: false, is_drained: availability.is_draining() }
             });
 
             if availability.is_draining() && !seen.is_drained {
@@ -71,14 +74,13 @@ impl PresenceLog {
                 seen.is_drained = false;
             }
 
-            let link = link(id);
+            let (link, expected_s) = (link(id), *seen.expected_s.get_or_insert(now_s + CONNECT_WITHIN_S));
             if link == Link::Open {
                 if seen.is_lost {
                     note(now_s, &node.name, Returned, "");
                 }
-                (seen.expected_s, seen.is_lost) = (0, false);
-            } else if presence(node.role, None) == Presence::Lost && !seen.is_lost && now_s >= seen.expected_s
-            {
+                (seen.expected_s, seen.is_lost) = (Some(0), false);
+            } else if presence(node.role, None) == Presence::Lost && !seen.is_lost && now_s >= expected_s {
                 let reason =
                     if link == Link::Stopped { "Pomona was stopped there" } else { "it is not connected" };
                 note(now_s, &node.name, Lost, reason);
@@ -93,19 +95,29 @@ impl PresenceLog {
         self.removed = state.revoked.keys().copied().collect();
         self.events.sort_by_key(|event| std::cmp::Reverse(event.at_s));
         self.events.truncate(KEPT_EVENTS);
+        has_changed
     }
 }
 
 /// Keeps the log until the replica ends.
 pub(crate) async fn keep(
-    log: watch::Sender<PresenceLog>,
+    (log, file): (watch::Sender<PresenceLog>, PathBuf),
     mut states: watch::Receiver<Arc<ClusterState>>,
     link: impl Fn(NodeId) -> Link,
 ) {
+    let saved = file.clone();
+    let saved = spawn_blocking(move || serde_json::from_slice(&std::fs::read(saved).ok()?).ok()).await;
+    log.send_replace(saved.ok().flatten().unwrap_or_default());
     loop {
         let state = states.borrow_and_update().clone();
-        log.send_modify(|log| log.observe(&state, &link, wall_s()));
+        let has_changed = log.send_if_modified(|log| log.observe(&state, &link, wall_s()));
         drop(state);
+        if has_changed {
+            let (file, json) = (file.clone(), serde_json::to_vec(&*log.borrow()));
+            if let Ok(Err(error)) = spawn_blocking(move || durable::write(&file, json?)).await {
+                tracing::debug!(%error, "cannot save the Macs' events");
+            }
+        }
         if let Ok(Err(_)) = tokio::time::timeout(LOOK_INTERVAL, states.changed()).await {
             return;
         }
@@ -169,6 +181,21 @@ mod tests {
             all.retain(|(_, change)| role != MachineRole::Laptop || !matches!(change, Lost | Returned));
             assert_eq!(oldest_first(&log), all, "{role}");
         }
+    }
+
+    #[test]
+    fn an_outage_outlasts_a_restart_and_a_connected_mac_gets_time_to_return() {
+        let (state, mut log) = (with_node(MachineRole::Rack), PresenceLog::default());
+        let restarted =
+            |log| serde_json::from_value::<PresenceLog>(serde_json::to_value(log).unwrap()).unwrap();
+        log.observe(&state, |_| Link::Open, 10);
+        log = restarted(log);
+        assert!(!log.observe(&state, |_| Link::Ended, 100));
+        log.observe(&state, |_| Link::Open, 101);
+        log.observe(&state, |_| Link::Ended, 102);
+        log = restarted(log);
+        log.observe(&state, |_| Link::Open, 200);
+        assert_eq!(oldest_first(&log), [(5, Joined), (102, Lost), (200, Returned)]);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::coordinators::endpoint_offer::{EndpointOffer, Trust, for_invitation};
 
 const NO_MODEL: &str =
     "It sets up no coding agent, because this key has no chat model. Once it has one, rotate the key.";
-/// A frozen coordinator is listed as it was last known.
+/// A frozen coordinator is listed as it was last known, until its session ends.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> Routes {
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Routes {
 
 async fn invitation(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<Invitation, AdminError> {
     let (state, id) = keys::find(&admin, &key).await?;
-    let offers = offers(&admin).await?;
+    let (offers, left_out) = offers(&admin).await?;
     let listed = for_invitation(&offers);
     let origins: Vec<&str> = listed.iter().map(|offer| offer.origin.as_str()).collect();
     let root = match listed[0].trust {
@@ -34,6 +34,7 @@ async fn invitation(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<In
     };
 
     let mut notes = listed[0].notes.clone();
+    notes.extend(left_out.iter().map(|name| format!("The endpoint of {name} is down, and left out. Once it is back, rotate the key for a new invitation.")));
     let address_warning = origins.iter().find_map(|origin| Tool::OpenCode.address_warning(origin));
     notes.extend(address_warning.filter(|_| root.is_some()).map(str::to_owned));
     let target = target(&admin, &state, &state.keys.keys[&id].terms, origins[0], &mut notes).await;
@@ -41,14 +42,15 @@ async fn invitation(admin: AdminCaller, [key]: [String; 1], (): ()) -> Result<In
     Ok(Invitation { block: api::block(&origins, root.as_deref(), target.as_ref()), notes })
 }
 
-/// This coordinator's endpoint, then those of the connected ones, then the rest.
-async fn offers(admin: &AdminCaller) -> Result<Vec<EndpointOffer>, AdminError> {
+/// This coordinator's endpoint and those of the connected ones, and the names of the coordinators whose endpoint is down.
+async fn offers(admin: &AdminCaller) -> Result<(Vec<EndpointOffer>, Vec<String>), AdminError> {
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, admin.peers.refresh_offers()).await;
-    let mut others: Vec<_> = admin.peers.offers(&admin.backend.replica).into_iter().collect();
-    others.sort_by_key(|(number, _)| admin.peers.session(*number).is_none());
+    let mut others = admin.peers.offers(&admin.backend.replica);
+    others.retain(|number, _| admin.peers.session(*number).is_some());
+    let down = super::status::team_endpoint(admin).down.into_keys().collect();
 
     let own = admin.team_listener.offer().await.map_err(unavailable)?;
-    Ok([own].into_iter().chain(others.into_iter().map(|(_, offer)| offer)).collect())
+    Ok(([own].into_iter().chain(others.into_values()).collect(), down))
 }
 
 /// The agents' model. Adds what the operator should know about it to `notes`.

@@ -123,7 +123,7 @@ fn nodes_ahead(replica: &Replica, sessions: &Sessions) -> Vec<NodeAhead> {
         .collect()
 }
 
-fn team_endpoint(admin: &AdminCaller) -> TeamEndpoint {
+pub(super) fn team_endpoint(admin: &AdminCaller) -> TeamEndpoint {
     let (listens, has_tls) = admin.listening.http();
     let scheme = if has_tls { "https" } else { "http" };
     let own = (!listens.ip().is_loopback()).then(|| format!("{scheme}://{}/v1", reachable(listens, None)));

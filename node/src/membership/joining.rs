@@ -44,7 +44,7 @@ pub async fn join_cluster(
     let joined = match join::join(coordinator, token, &applicant).await {
         // A revoked id and key are refused for ever: the token lets the machine in under new ones.
         Err(LinkError::Revoked) => {
-            for gone in [&state.node_blobs(), &place, &id_file, &key_file] {
+            for gone in [&state.dashboard_sessions(), &state.node_blobs(), &place, &id_file, &key_file] {
                 files::remove(gone).map_err(state_error(gone))?;
             }
             let applicant = join::Applicant::open(&key_file, node_id(&id_file)?, name.to_owned())?;
@@ -84,8 +84,8 @@ pub fn issue_own_membership(config: &Config, coordinators: Vec<SocketAddr>) -> R
     Ok(())
 }
 
-/// Deletes the identity, the disk cache, the tuning records and the blobs of a stopped node. A rented machine loses its
-/// models too; any other keeps them.
+/// Deletes the identity, the dashboard's sessions, the disk cache, the tuning records and the blobs of a stopped node. A
+/// rented machine loses its models too; any other keeps them.
 ///
 /// # Errors
 /// Something cannot be removed.
@@ -95,7 +95,14 @@ pub fn leave_cluster(config: &Config) -> Result<(), NodeError> {
     lease::destroy_if_rented(&folder).map_err(state_error(&folder))?;
     disk_cache::erase(&folder).map_err(state_error(&folder))?;
     // The membership goes last: while it is there, the command can be repeated.
-    for path in [state.node_blobs(), state.join_key(), state.tuning(), state.own_id(), state.membership()] {
+    for path in [
+        state.dashboard_sessions(),
+        state.node_blobs(),
+        state.join_key(),
+        state.tuning(),
+        state.own_id(),
+        state.membership(),
+    ] {
         files::remove(&path).map_err(state_error(&path))?;
     }
     Ok(())

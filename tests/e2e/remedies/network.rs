@@ -2,6 +2,7 @@
 
 use pomona_tests::lan::Lan;
 use pomona_tests::{Machine, SOON, eventually};
+use serde_json::Value;
 
 use super::warning::View::Doctor;
 use super::warning::{STATUS, run};
@@ -58,6 +59,17 @@ fn an_endpoint_that_is_down_is_named_and_another_one_opens() {
     third.kill();
     STATUS.shows(&first, "The team: down on mini-3 (https://10.77.0.12:7711/v1)");
     let down = Doctor.shows(&first, "https://10.77.0.12:7711/v1 on mini-3 is down");
+    let (_, invitation) = first.admin("GET", "/admin/v1/keys/colleague/invitation", &Value::Null).unwrap();
+    let text = invitation.to_string();
+    assert!(text.contains("mini-3 is down, and left out") && !text.contains("10.77.0.12"), "{text}");
+    first.stop();
+    first.start_coordinator();
+    let unknown = Doctor.shows(&first, "it is unknown whether mini-3 had one");
+    third.start_coordinator();
+    unknown.goes(&first);
+    STATUS.shows(&first, "The team: https://10.77.0.12:7711/v1");
+    third.kill();
+    STATUS.shows(&first, "The team: down on mini-3");
     run(&mut second, &down.command());
     STATUS.shows(&first, "The team: https://10.77.0.11:7711/v1 (needs an API key); down on mini-3");
 
