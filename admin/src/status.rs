@@ -129,7 +129,7 @@ pub struct TeamEndpoint {
     /// Names of the coordinators that are unreachable, so that their endpoints are unknown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unknown_on: Vec<String>,
-    /// Those of `unknown_on` whose endpoint was last known to be open, with its URL.
+    /// The coordinators of `unknown_on` whose endpoint was last known to be open, with its URL.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub down: BTreeMap<String, String>,
     /// Whether the cluster has an API key.

@@ -111,7 +111,7 @@ fn each_file_that_changes_answers_changes_the_fingerprint() {
     let changes = [
         ("README.md", "the same model"),
         ("NOTICE", "the same model"),
-        ("chat_template.jinja", "{{ messages[0].content }}"),
+        ("chat_template.jinja", "{% for message in messages %}{{ message.content }}{% endfor %}"),
         ("generation_config.json", r#"{"temperature":0.3}"#),
         ("generation_config.json", r#"{"eos_token_id":7}"#),
     ];

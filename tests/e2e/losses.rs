@@ -110,6 +110,8 @@ fn a_removal_names_aliases_and_absent_macs_and_the_pools_outlive_it() {
     );
     assert_eq!(team.json(&["status"])["models"], json!([]));
 
+    // Only an operator's Mac may give a model to an alias that has none.
+    team.json(&["model", "alias", "claude-*", "--remove"]);
     mini.start_node("echo");
     eventually("the model returns", SOON, || answerer(&team, "m") == "m");
     assert_eq!((policy()["pools"].clone(), pools.as_array().unwrap().len()), (pools.clone(), 2));

@@ -36,7 +36,9 @@ pub fn sections(page: &str) -> Vec<Section> {
 
 impl Section {
     fn add(&mut self, line: &str) {
-        let is_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase());
+        let is_name = |name: &str| {
+            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        };
         match line.split_once("$ ").filter(|(name, _)| is_name(name)) {
             Some((machine, command)) => self.commands.push(Shown {
                 machine: machine.to_owned(),

@@ -52,6 +52,7 @@ fn a_job_keeps_its_model_when_an_alias_moves_and_the_other_jobs_are_named() {
 
     // The command leaves its warnings out if the coordinator is slow to list the jobs.
     eventually("the command names the jobs that follow the alias", SOON, || {
+        machine.json(&["model", "alias", "coder", MODEL]);
         let (ok, _, warnings) = machine.pomona(&["model", "alias", "coder", "new"]);
         assert!(ok && !warnings.contains(&kept), "{warnings}");
         warnings.contains(&mixed) && warnings.contains(&limited)

@@ -49,7 +49,7 @@ fn an_endpoint_that_is_down_is_named_and_another_one_opens() {
         let token = first.json(&["coordinator", "add", "--name", name])["token"].clone();
         mac.json(&["join", token.as_str().unwrap(), "--coordinator", "10.77.0.10:7712"]);
         mac.start_coordinator();
-        STATUS.shows(mac, "coordinator 1 leads");
+        STATUS.shows(mac, "follows coordinator 1");
     }
     first.json(&["key", "create", "colleague"]);
     run(&mut third, "pomona listen --http");

@@ -50,7 +50,7 @@ impl Cluster<'_> {
             None => {
                 let mut losses = vec![Loss::new(LossKind::Aliases, without_model(name))];
                 losses.extend(privacy_loss(self.state, name, &from, None));
-                losses.extend(self.jobs_of(&from, true));
+                losses.extend(self.jobs_of(&from, Some(&after)));
                 losses.retain(|_| self.state.catalogue.contains_key(&from));
                 losses
             }
@@ -116,7 +116,7 @@ impl Cluster<'_> {
             );
             losses.push(Loss::new(LossKind::Overrides, text));
         }
-        losses.extend(self.jobs_of(model, false));
+        losses.extend(self.jobs_of(model, None));
         losses
     }
 
@@ -151,7 +151,7 @@ impl Cluster<'_> {
         absent.retain(|node| removal.cleared.is_none() || !is_cleared(node));
         if !absent.is_empty() {
             let text =
-                format!("A copy on {} (not connected) stays, and brings {model} back.", some_of(&absent));
+                format!("A copy on {} (not connected) stays, and may bring {model} back.", some_of(&absent));
             losses.push(Loss::new(LossKind::AbsentHolders, text));
         }
         if !removal.keeps_pools && !self.state.placement.policy(model).pools.is_empty() {
@@ -160,7 +160,7 @@ impl Cluster<'_> {
             losses.push(Loss::new(LossKind::Pools, text));
         }
         losses.extend(self.of_names_without(model));
-        losses.extend(self.jobs_of(model, false));
+        losses.extend(self.jobs_of(model, None));
         losses
     }
 
@@ -200,16 +200,14 @@ impl Cluster<'_> {
         let mut losses = Vec::from_iter(privacy_loss(self.state, name, from, Some(to)));
 
         let before = self.state.aliases.in_force();
-        let allows = |terms: &KeyTerms, aliases: &Aliases, model: &ModelName| {
-            KeyModels::with_aliases(terms, aliases, |name| self.state.catalogue.contains_key(name))
-                .allow(model)
-        };
         let refused = format!("may use {from} but not {to}, so they get 403 for {name}");
-        losses.extend(self.keys(|terms| allows(terms, &before, from) && !allows(terms, after, to), &refused));
+        losses.extend(
+            self.keys(|terms| self.allows(terms, &before, from) && !self.allows(terms, after, to), &refused),
+        );
         let is_unlimited = |terms: &KeyTerms| {
             terms.of_models.contains_key(from)
                 && !terms.of_models.contains_key(to)
-                && allows(terms, after, to)
+                && self.allows(terms, after, to)
         };
         losses.extend(self.keys(is_unlimited, &format!("have limits for {from}, and none for {to}")));
 
@@ -227,7 +225,7 @@ impl Cluster<'_> {
             losses.push(Loss::new(LossKind::Overrides, text));
         }
         losses.extend(self.of_abilities(from, to));
-        losses.extend(self.jobs_of(from, true));
+        losses.extend(self.jobs_of(from, Some(after)));
         losses
     }
 
@@ -252,6 +250,10 @@ impl Cluster<'_> {
         })
     }
 
+    fn allows(&self, terms: &KeyTerms, aliases: &Aliases, model: &ModelName) -> bool {
+        KeyModels::with_aliases(terms, aliases, |name| self.state.catalogue.contains_key(name)).allow(model)
+    }
+
     fn aliases_of(&self, model: &ModelName) -> Vec<String> {
         let aliases = self.state.aliases.in_force().models.into_iter();
         aliases.filter(|(_, target)| target == model).map(|(alias, _)| alias.into()).collect()
@@ -272,12 +274,17 @@ impl Cluster<'_> {
         (!names.is_empty()).then(|| Loss::new(LossKind::Keys, text))
     }
 
-    /// The unfinished jobs whose lines may mean this model. Most keep a model that stays, whatever its aliases do.
-    fn jobs_of(&self, model: &ModelName, model_stays: bool) -> impl Iterator<Item = Loss> {
+    /// The unfinished jobs whose lines may mean this model. If it stays, with the aliases `after`, most keep it,
+    /// but not those whose key had it only through an alias.
+    fn jobs_of(&self, model: &ModelName, after: Option<&Aliases>) -> impl Iterator<Item = Loss> {
+        let may_keep = move |job: &ListedJob, after: &Aliases| {
+            let mut keys = self.state.keys.keys.values().filter(|key| job.has_key && key.name == job.owner);
+            job.keeps_model && keys.all(|key| self.allows(&key.terms, after, model))
+        };
         let is_affected = move |job: &&ListedJob| {
             job.status == "in_progress"
                 && job.model.as_ref().is_none_or(|own| own == model)
-                && !(model_stays && job.keeps_model)
+                && !after.is_some_and(|after| may_keep(job, after))
         };
         self.jobs.iter().filter(is_affected).map(|ListedJob { id, owner, .. }| {
             let text = format!(
