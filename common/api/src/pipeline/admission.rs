@@ -83,9 +83,7 @@ pub(crate) async fn begin<B: Backend>(
             sampling_for(&**backend, &request, &model, resolved.text.as_deref()).await;
         Ok::<_, Refusal>(Prepared { model, request, resolved, sampling, fingerprint })
     };
-    let newer = backend.newer_version(&model).map(|listed| prepare(request.clone(), listed));
-    let newer =
-        newer.map(|newer| async { tokio::time::timeout(NEWER_VERSION_TIMEOUT, newer).await.ok()?.ok() });
+    let newer = backend.newer_version(&model).map(|listed| unless_late(prepare(request.clone(), listed)));
     let prepared = prepare(request, model.clone()).await.inspect_err(note_refusal)?;
     lease.shrink_to(&prepared.request);
     let mut start = Start {
@@ -129,6 +127,11 @@ pub(crate) async fn begin<B: Backend>(
         prewarm: resolved.renderer.map(|renderer| Prewarm::new(backend.clone(), renderer, lane.1)),
         tally: Tally::new(asked, reservation, ingress_stats.clone(), backend.usage().clone()),
     })
+}
+
+/// The request for a model's newer version, if that is ready in time.
+async fn unless_late(newer: impl Future<Output = Result<Prepared, Refusal>>) -> Option<Prepared> {
+    tokio::time::timeout(NEWER_VERSION_TIMEOUT, newer).await.ok()?.ok()
 }
 
 /// Gives a request its place among the concurrent ones, and counts it.
