@@ -187,7 +187,7 @@ function teamState(isOperator) {
   const { url, unknown_on = [], down = {} } = known;
   if (!url && unknown_on.length === 0) {
     const hasNoKey = may("GET", "keys") && poll("keys").value?.length === 0;
-    const commands = `${hasNoKey ? "`pomona key create NAME` and " : ""}\`pomona listen --http\``;
+    const commands = (hasNoKey ? "`pomona key create NAME` and " : "") + "`pomona listen --http`";
     return hint(`Closed to other machines. To open it, run ${commands} on the coordinator's machine.`);
   }
   /** @param {string} name */
