@@ -7,10 +7,11 @@ import statistics
 from pathlib import Path
 
 import mlx.core as mx
-from make_tiny import PROMPT, logits_in
 from mlx.utils import tree_flatten, tree_unflatten
 from mlx_lm.tuner.utils import linear_to_lora_layers
 from mlx_lm.utils import load_model
+
+from make_tiny import PROMPT, logits_in
 
 TESTS = Path(__file__).parent
 ATTENTION = [f"self_attn.{part}_proj" for part in "qkvo"]
