@@ -199,7 +199,13 @@ fn decode_while_writing(
     let with = Single::start(programs, work.join("on"), &gguf, &[SPECULATION_OFF])?;
     let without = Single::start(programs, work.join("off"), &gguf, &[SPECULATION_OFF, DISK_CACHE_OFF])?;
     let decode = |pomona: &Single, pair: usize| -> anyhow::Result<f64> {
-        ask(pomona, chat(&format!("{pair}. {}", load::text(WRITTEN_TOKENS))), 1)?;
+        // A first turn of this length would stay off the disk.
+        let later_turn = json!({ "messages": [
+            { "role": "user", "content": format!("{pair}. {}", load::text(WRITTEN_TOKENS)) },
+            { "role": "assistant", "content": "I have read it." },
+            { "role": "user", "content": "Go on." },
+        ] });
+        ask(pomona, later_turn, 1)?;
         let mut body = chat(&format!("Write story number {pair}."));
         body["ignore_eos"] = true.into();
         let turn = ask(pomona, body, DECODED_TOKENS)?;
