@@ -17,11 +17,13 @@ from fleet import M4, Machine, started, stored, unpaced, work_s
 from fleet_loads import CHAT, JOB_POLL_INTERVAL_S, chats, letters, submit
 from node import MODEL, Json, Node, Product
 from simulator import Mac
-from throughput import Figures
+from throughput import Figures, in_rounds
 
 M4_PRO = Mac("M4 Pro", 48)
 AGENTS = 2
 ROUNDS = 3
+# A job gets few steps beside people, so its rate needs a longer window.
+JOB_WINDOW_ROUNDS = 12
 # An agent's turn adds a tool's result, and gets a call.
 TURN_TOKENS, ANSWER_TOKENS = 100, 60
 COMPLETION_PROMPT_TOKENS, COMPLETION_TOKENS = 200, 8
@@ -151,6 +153,7 @@ def day(product: Product, machine: Machine, context: int, pace: float) -> Figure
         work(node, agents, 1)
         before = JobReading.latest(node)
         beside = work(node, agents, ROUNDS)
+        work(node, agents, JOB_WINDOW_ROUNDS - ROUNDS)
         figures["job beside people, tok/s"] = JobReading.latest(node).rate_since(before, node, pace)
         figures["failed lines"] = node.request(job)["request_counts"]["failed"]
 
@@ -183,7 +186,7 @@ def whole(title: str, mac: Mac, *, has_drafts: bool = False) -> Machine:
 def cases(product: Product) -> dict[str, Callable[[], Figures]]:
     """Each pace leaves the host about twice the time that it needs for a step."""
     return {
-        "day of the 9B": lambda: day(product, whole("Qwen3.5-9B", M4), 13_000, 2),
+        "day of the 9B": lambda: in_rounds(lambda: day(product, whole("Qwen3.5-9B", M4), 13_000, 2)),
         "day of the 9B with drafts": lambda: day(product, whole("Qwen3.5-9B", M4, has_drafts=True), 13_000, 2),
         "day of the 27B": lambda: day(product, whole("Qwen3.5-27B", M4_PRO), 30_000, 2),
         "day of the 35B-A3B": lambda: day(product, whole("Qwen3.5-35B-A3B", M4_PRO), 60_000, 0.5),

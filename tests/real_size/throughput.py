@@ -28,6 +28,19 @@ EMBEDDING_LAYER_DIVISOR = 12
 EMBEDDING_ROUNDS = 3
 # Real seconds for which a second model's job may spread.
 SPREADING_S = 30
+# Runs of each case that README quotes.
+README_ROUNDS = 3
+
+
+def in_rounds(case: Callable[[], Figures]) -> Json:
+    """Returns the median of each figure, and the rounds themselves. Failures are added up, so that no median hides one."""
+    rounds = [case() for _ in range(README_ROUNDS)]
+
+    def combined(name: str) -> float:
+        values = [figures[name] for figures in rounds]
+        return sum(values) if name.startswith("failed") else statistics.median(values)
+
+    return {name: combined(name) for name in rounds[0]} | {"each round": rounds}
 
 
 def short_job() -> list[Json]:
@@ -92,10 +105,10 @@ def cases(product: Product) -> dict[str, Callable[[], Figures]]:
     ultra = [Machine("rack", ULTRA, {MODEL: model})]
     unequal = [*ultra, Machine("rack", M4, {MODEL: model})]
     return {
-        "1,000 lines on 1": lambda: compare(product, minis(1, 0, model), lambda: short_lines(1000), 12),
+        "1,000 lines on 1": lambda: in_rounds(lambda: compare(product, minis(1, 0, model), lambda: short_lines(1000), 12)),
         "1,000 lines on 2": lambda: compare(product, minis(2, 0, model), lambda: short_lines(1000), 8),
         "1,000 lines on 4": lambda: compare(product, minis(4, 0, model), lambda: short_lines(1000), 4),
-        "1,000 lines on 8": lambda: compare(product, minis(8, 0, model), lambda: short_lines(1000), 2),
+        "1,000 lines on 8": lambda: in_rounds(lambda: compare(product, minis(8, 0, model), lambda: short_lines(1000), 2)),
         "1,000 lines on 1+7": lambda: compare(product, minis(1, 7, model), lambda: short_lines(1000), 2),
         "100 lines on 4": lambda: compare(product, minis(4, 0, model), short_job, 2),
         "100 lines on 1+3": lambda: compare(product, minis(1, 3, model), short_job, 2),

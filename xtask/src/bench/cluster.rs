@@ -27,6 +27,8 @@ const BALANCED_JOBS: [&str; 8] = [
 ];
 const NFT: &str = "/usr/sbin/nft";
 const JOB_S: &str = "job, s";
+/// The runs behind a repeated case's medians. They are kept only among the raw samples.
+const EACH_ROUND: &str = "each round";
 
 /// A case, the case that it is compared with, their figure, and the largest ratio.
 const COMPARISONS: [(&str, &str, &str, f64); 4] = [
@@ -126,7 +128,9 @@ pub(super) fn case_results(cases: &Value) -> Results {
             group.fail(&anyhow!("{error}"));
             continue;
         }
-        case.as_object().into_iter().flatten().for_each(|(row, value)| group.set(row, value.clone()));
+        for (row, value) in case.as_object().into_iter().flatten().filter(|(row, _)| *row != EACH_ROUND) {
+            group.set(row, value.clone());
+        }
     }
     results
 }
