@@ -96,7 +96,7 @@ fn of_scale_model(
     }
     // The size includes what an engine writes when it stops.
     restart(&mut pomona)?;
-    let (disk, kv) = (settled_bytes(&pomona)? as f64, model.kv_bytes(longest) as f64);
+    let (disk, kv) = (settled_bytes(&pomona, 0)? as f64, model.kv_bytes(longest) as f64);
     group.set("longest prompt", longest);
     group.set("KV, MiB", kv / MIB);
     group.set("disk, MiB", disk / MIB);
@@ -174,7 +174,7 @@ fn warm_up(pomona: &Single) -> anyhow::Result<()> {
 
 /// Restarts when the writes are complete.
 fn restart(pomona: &mut Single) -> anyhow::Result<()> {
-    settled_bytes(pomona)?;
+    settled_bytes(pomona, 0)?;
     pomona.restart()?;
     warm_up(pomona)
 }
@@ -220,8 +220,10 @@ fn decode_while_writing(
             off.push(decode(&without, pair)?);
         }
         on.push(decode(&with, pair)?);
-        written.push(Ok(with.cache_bytes()?.saturating_sub(stored) as f64 / MIB));
-        stored = settled_bytes(&with)?;
+        // A save waits for the model's next health check, which may come after the answer.
+        let grown = settled_bytes(&with, stored)?;
+        written.push(Ok((grown - stored) as f64 / MIB));
+        stored = grown;
         if !is_off_first {
             off.push(decode(&without, pair)?);
         }
@@ -258,16 +260,16 @@ fn ask(pomona: &Single, mut body: Value, max_tokens: u32) -> anyhow::Result<Turn
     })
 }
 
-/// Waits for the writes in progress, and returns the size of the cache.
-fn settled_bytes(pomona: &Single) -> anyhow::Result<u64> {
+/// Waits until the cache has grown beyond `former` bytes and its writes have ended, and returns its size.
+fn settled_bytes(pomona: &Single, former: u64) -> anyhow::Result<u64> {
     let mut before = pomona.cache_bytes()?;
     for _ in 0..SETTLING_LOOKS {
         std::thread::sleep(SETTLED);
         let bytes = pomona.cache_bytes()?;
-        if bytes > 0 && bytes == before {
+        if bytes > former && bytes == before {
             return Ok(bytes);
         }
         before = bytes;
     }
-    bail!("the disk cache stays empty or keeps changing, at {before} bytes; see `pomona cache`")
+    bail!("the disk cache does not grow, or keeps changing, at {before} bytes; see `pomona cache`")
 }
