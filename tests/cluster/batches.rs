@@ -78,7 +78,7 @@ impl Site {
     }
 
     /// Kills a coordinator and a node at each interval until the job has ended. Returns how often.
-    fn disturb(&mut self, id: &str) -> usize {
+    fn disturb(&mut self, id: &str, all_lines: usize) -> usize {
         self.client().wait_for(id, |batch| succeeded(batch) > 0);
         let mut kills = 0;
         loop {
@@ -94,7 +94,11 @@ impl Site {
             self.coordinators[victim].start_coordinator();
             self.nodes[node].start_node(self.engine);
             eventually("all are back", SOON, || self.coordinators.iter().all(|one| is_whole(one, 3)));
-            let is_due = |batch: &Value| Instant::now() >= due && succeeded(batch) > lines;
+            // A quick machine would end the job between two kills.
+            let is_far = |done| (done - lines) as usize >= all_lines / (2 * MIN_KILLS);
+            let is_due = |batch: &Value| {
+                succeeded(batch) > lines && (Instant::now() >= due || is_far(succeeded(batch)))
+            };
             let batch = self.client().wait_for(id, |batch| has_ended(batch) || is_due(batch));
             if has_ended(&batch) {
                 return kills;
@@ -105,7 +109,7 @@ impl Site {
     /// Runs a job to its end under kills, and checks its lines and its bill.
     fn finish_under_kills(&mut self, id: &str, lines: usize) -> (Vec<Value>, Value) {
         let began = Instant::now();
-        let kills = self.disturb(id);
+        let kills = self.disturb(id, lines);
         let seconds = began.elapsed().as_secs_f64();
         let output = self.client().complete_output(id, lines);
         for coordinator in &self.coordinators {
