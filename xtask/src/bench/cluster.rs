@@ -12,7 +12,7 @@ use crate::commands::output;
 use crate::{apt, python, simulated_mac};
 
 pub(super) const NOTES: [&str; 1] =
-    ["**The engines' times are modelled.** Routing, queues, slots and caches are the product's own."];
+    ["The engines' times are modelled. Routing, queues, slots and caches are the product's own."];
 
 /// The jobs that also run through HAProxy.
 const BALANCED_JOBS: [&str; 8] = [
