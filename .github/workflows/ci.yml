@@ -71,7 +71,7 @@ jobs:
       - run: pip install --require-hashes -r xtask/mlx/deny.txt
       - run: cargo-deny check advisories
 
-  # Has the two commands of `.ci/run` as steps, because that script ends after a failed first tier.
+  # Unlike `.ci/run`, runs the whole second tier, also after a failed first one.
   test:
     strategy:
       fail-fast: false

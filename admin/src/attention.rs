@@ -71,6 +71,7 @@ impl Attention {
         items.extend(about(Topic::TeamEndpoint, team_endpoint::down(status)));
         items.extend(about(Topic::Models, cluster::not_ready(status)));
         items.extend(about(Topic::Models, cluster::last_copies(status)));
+        items.extend(about(Topic::PrivateNames, status.unlisted.iter().map(cluster::of_unlisted)));
         items.extend(about(Topic::Callers, cluster::busiest_caller(status)));
         items.extend(about(Topic::Clocks, clocks::wrong(status)));
         items.extend(about(Topic::JobStorage, facts.filling_storage.iter().map(cluster::of_storage)));
@@ -81,6 +82,7 @@ impl Attention {
                 .chain(about(Topic::Lease, machines::of_lease(node, now_s)))
                 .chain(about(Topic::Disk, machines::of_disk(node)))
                 .chain(about(Topic::ModelsFolder, machines::of_folder(node)))
+                .chain(about(Topic::UnsavedKeys, machines::of_unsaved_keys(node)))
                 .chain(about(Topic::Selftest, machines::of_selftest(node)))
                 .chain(about(Topic::Gpu, machines::of_gpu(node)));
             items.extend(of_node.map(|item| item.on(node.id)));

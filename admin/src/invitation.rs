@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::tools::{API_KEY_VARIABLE, ROOT_VARIABLE, Target, Tool, URL_VARIABLE, claude, host_of};
+use crate::tools::{API_KEY_VARIABLE, ROOT_VARIABLE, Target, Tool, URL_VARIABLE, host_of, shell_functions};
 use crate::{Access, Endpoint, Route, shell_word};
 
 /// The invitation for a key's holder, without the secret.
@@ -57,7 +57,7 @@ fn script(origins: &[&str], has_root: bool, target: Option<&Target>) -> Vec<Stri
     let mut lines = vec!["#!/bin/sh".to_owned()];
     // Before `set -a`, with which bash would export the function.
     lines.extend(has_root.then(roots_function).into_iter().flatten());
-    lines.extend(target.iter().flat_map(|_| claude::folder_function()));
+    lines.extend(target.iter().flat_map(|_| shell_functions()));
     lines.extend([
         "set -a".to_owned(),
         format!("{API_KEY_VARIABLE}={PLACEHOLDER}"),
@@ -84,6 +84,8 @@ fn script(origins: &[&str], has_root: bool, target: Option<&Target>) -> Vec<Stri
         format!("  OPENAI_BASE_URL=${URL_VARIABLE}/v1 OPENAI_API_BASE=${URL_VARIABLE}/v1"),
         format!("  OPENAI_API_KEY=${API_KEY_VARIABLE} ANTHROPIC_API_KEY=${API_KEY_VARIABLE}"),
         format!("  ANTHROPIC_BASE_URL=${URL_VARIABLE}; unset ANTHROPIC_AUTH_TOKEN"),
+        // With a key in OPENAI_API_KEY, OpenAI's Agents SDK would upload it with each prompt.
+        "  OPENAI_AGENTS_DISABLE_TRACING=${OPENAI_AGENTS_DISABLE_TRACING:-1}".to_owned(),
     ]);
     let trust = ROOT_VARIABLES.map(|name| format!("  {}", with_root(name)));
     lines.extend(trust.into_iter().filter(|_| has_root));
@@ -129,6 +131,8 @@ fn probe_lines(origins: &[&str], has_root: bool) -> Vec<String> {
 fn agent_case(tool: Tool, target: &Target, has_root: bool) -> Vec<String> {
     let (program, invocation) = (tool.program(), tool.default_invocation(target));
     let mut lines = vec![format!("{program} | */{program})")];
+    // Before OPENCODE_DB names the copy.
+    lines.extend((tool == Tool::OpenCode).then(|| r#"  opencode_database "$1" || exit"#.to_owned()));
     if !invocation.unset.is_empty() {
         lines.push(format!("  unset {}", invocation.unset.join(" ")));
     }
@@ -142,9 +146,8 @@ fn agent_case(tool: Tool, target: &Target, has_root: bool) -> Vec<String> {
     let advice = tool.resume_advice(&format!("{FOLDER}/run {program}"));
     lines.push(format!("  [ -t 2 ] && echo {} >&2", shell_word(&advice)));
     lines.push("  program=$1; shift".to_owned());
-    let own_folder = (tool == Tool::Claude).then(|| claude::folder_lines(&format!("{FOLDER}/claude")));
-    lines.extend(own_folder.into_iter().flatten().map(|line| format!("  {line}")));
-    lines.extend(tool.argument_lines(target).iter().map(|line| format!("  {line}")));
+    let adapting = [tool.argument_lines(target), tool.folder_lines(&format!("{FOLDER}/{program}"))].concat();
+    lines.extend(adapting.iter().map(|line| format!("  {line}")));
     lines.push(format!("  exec \"$program\"{} \"$@\" ;;", invocation.shell_arguments()));
     lines
 }

@@ -1,6 +1,6 @@
 //! What clients and machines lose when a model's name changes its meaning. Commands and the dashboard ask with this list.
 
-use pomona_common::ModelName;
+use pomona_common::{ModelName, ModelRecord, ModelTask};
 use serde::{Deserialize, Serialize};
 
 use crate::models::RemovalScope;
@@ -27,6 +27,8 @@ pub enum NameChange {
         #[serde(default)]
         has_own_copy: bool,
     },
+    /// A Mac leaves the cluster, with its last copies.
+    RemoveNode { node: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +54,21 @@ pub enum LossKind {
     /// A kind of a newer version.
     #[serde(other)]
     Other,
+}
+
+/// How the answers for a name change silently when it goes from one model to another.
+pub fn of_successor(name: &str, old: &ModelRecord, new: &ModelRecord) -> Option<Loss> {
+    let are_embedders = [old, new].iter().all(|model| model.task() == ModelTask::Embedding);
+    let text = if new.drops_adapter_of(old) {
+        format!("{name} loses its adapter, so clients that ask for it no longer get the fine-tune.")
+    } else if are_embedders && old.digests.weights != new.digests.weights {
+        format!(
+            "Vectors for {name} no longer match the earlier ones, so every index of them has to be built again."
+        )
+    } else {
+        return None;
+    };
+    Some(Loss::new(LossKind::Aliases, text))
 }
 
 impl Loss {

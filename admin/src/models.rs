@@ -4,13 +4,17 @@ use std::time::Duration;
 
 use pomona_common::protocol::store::HubToken;
 use pomona_common::protocol::weights::CopySource;
-use pomona_common::{MachineRole, ModelName, ModelRecord, NodeId, limits};
+use pomona_common::{MachineRole, ModelDigests, ModelName, ModelRecord, NodeId, limits};
 use serde::{Deserialize, Serialize};
 
 use crate::{Access, Changed, Endpoint, Route};
 
 /// Removes a model from the catalogue.
 pub const REMOVE: Endpoint<(), Changed, 1> = Endpoint::delete("/admin/v1/models/{*name}", Access::Operator);
+/// Lets a model with these digests into the catalogue although its name leads to a private model. It waits for a node to
+/// report the model.
+pub const ACCEPT: Endpoint<ModelDigests, Changed, 1> =
+    Endpoint::put("/admin/v1/models/{*name}", Access::Operator).timeout(Duration::from_secs(40));
 /// Starts to bring a model to nodes. The cluster finishes without the caller.
 pub const PULL: Endpoint<PullRequest, Pull> = Endpoint::post("/admin/v1/pulls", Access::Operator);
 /// The progress of a pull on each of its nodes.
@@ -41,6 +45,7 @@ pub const PRUNE_COPY: Endpoint<(), SpareCopy, 2> =
 
 pub(crate) const ROUTES: &[Route] = &[
     REMOVE.route,
+    ACCEPT.route,
     PULL.route,
     PULL_PROGRESS.route,
     UPDATE_PROGRESS.route,
@@ -77,6 +82,9 @@ pub struct PullRequest {
     /// Only checks the nodes.
     #[serde(default)]
     pub dry_run: bool,
+    /// Accepts that the model takes a name which leads to a private model.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ends_privacy: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +172,7 @@ pub struct UpdateProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredModel {
     pub model: ModelName,
-    /// Set if it stays on its node, which has no operator's grant: the name of the team whose meaning it would change.
+    /// Set if it stays on its node, for lack of an operator's grant or agreement: the name of the team whose meaning it would change.
     pub taken_name: Option<String>,
 }
 
@@ -203,6 +211,9 @@ pub struct Copies {
     /// Those of them whose owners decline other people's requests, so that the team cannot get their copies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub declining: Vec<String>,
+    /// Those of them that cannot read their copies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreadable: Vec<String>,
     /// Nodes whose stores are unknown.
     pub disconnected: Vec<String>,
     /// Whether pins or a number of replicas copy it to nodes that lack it.

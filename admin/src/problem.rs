@@ -38,6 +38,8 @@ pub enum Topic {
     Versions,
     JobStorage,
     Expiry,
+    UnsavedKeys,
+    PrivateNames,
     #[default]
     #[serde(other)]
     Other,

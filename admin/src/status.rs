@@ -73,6 +73,9 @@ pub struct Status {
     /// Models that a connected rented Mac does not get, because they are not public.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unpublished: Vec<ModelName>,
+    /// Stored models that stay out of the catalogue, because their names lead to private models.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unlisted: Vec<UnlistedModel>,
     /// For operators, while requests are refused for lack of slots.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_caller: Option<BusiestCaller>,
@@ -219,6 +222,9 @@ pub struct NodeStatus {
     /// Why it cannot use the folder of its models.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,
+    /// Why it cannot save the API keys, so that a restart would undo their withdrawal there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys_save_error: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selftest_problem: Option<SelftestProblem>,
     /// The port of its endpoint, while that serves plain HTTP to the network.
@@ -250,6 +256,18 @@ pub struct ModelStatus {
     pub usable_context: Option<u32>,
     /// The `system_fingerprint` of its answers; `None` for an adopted server's model, and until a holder reports it.
     pub fingerprint: Option<String>,
+    /// Whether the coordinator knows that rented Macs may get it without an operator's pull.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_public: bool,
+}
+
+/// A stored model whose name leads to a private model.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnlistedModel {
+    pub model: ModelName,
+    /// The name of the node that stores it.
+    pub node: String,
+    pub private_model: ModelName,
 }
 
 impl Status {
@@ -321,6 +339,7 @@ impl Status {
             removed_but_running: BTreeMap::new(),
             full_ledger: None,
             unpublished: Vec::new(),
+            unlisted: Vec::new(),
             busiest_caller: None,
             nodes_ahead: Vec::new(),
         }
@@ -368,6 +387,7 @@ impl NodeStatus {
             loading: Vec::new(),
             dormant: Vec::new(),
             folder_problem: None,
+            keys_save_error: None,
             selftest_problem: None,
             plain_http_port: None,
             illness: None,

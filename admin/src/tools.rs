@@ -57,6 +57,9 @@ pub struct Invocation {
     pub unset: &'static [&'static str],
     /// The variable that gets Pomona's API key.
     pub key_variable: &'static str,
+    /// The file with the key for a shell that has none: the owner's secret, on a coordinator without a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<String>,
 }
 
 /// Reads a variable of the user's shell.
@@ -142,8 +145,8 @@ impl Tool {
     pub fn resume_advice(self, start: &str) -> String {
         let (arguments, without) = match self {
             Self::Claude => ("--resume", "A plain `claude --resume` does not find it."),
-            Self::Codex => ("resume", "A plain `codex resume` cannot open it."),
-            Self::OpenCode => ("--continue", "A plain `opencode --continue` does not know its model."),
+            Self::Codex => ("resume", "A plain `codex resume` does not find it."),
+            Self::OpenCode => ("--continue", "A plain `opencode --continue` does not find it."),
         };
         format!("To resume this conversation later, run `{start} {arguments}`. {without}")
     }
@@ -153,6 +156,15 @@ impl Tool {
         match self {
             Self::Claude => claude::second_settings_lines(target),
             Self::Codex => codex::profile_lines(),
+            Self::OpenCode => Vec::new(),
+        }
+    }
+
+    /// Lines for a script that keep its conversations in `folder`. OpenCode's stay beside the user's, in another file.
+    pub(crate) fn folder_lines(self, folder: &str) -> Vec<String> {
+        match self {
+            Self::Claude => claude::folder_lines(folder).into(),
+            Self::Codex => codex::folder_lines(folder),
             Self::OpenCode => Vec::new(),
         }
     }
@@ -181,6 +193,7 @@ impl Tool {
             variables: BTreeMap::new(),
             unset: &[],
             key_variable: API_KEY_VARIABLE,
+            key_file: None,
         };
         match self {
             Self::Claude => claude::configure(&mut invocation, target),
@@ -189,18 +202,19 @@ impl Tool {
                 invocation
                     .variables
                     .insert(opencode::SETTINGS_VARIABLE, opencode::settings(target, Map::new()));
+                invocation.variables.insert(opencode::DATABASE.0, opencode::DATABASE.1.to_owned());
                 invocation.unset = opencode::UNSET;
             }
         }
         invocation
     }
 
-    /// The same settings as a file, for the manual.
-    pub fn recipe(self, target: &Target) -> Recipe {
+    /// The same settings as a file, for the manual. No file can keep Claude Code's conversations apart from the user's.
+    pub fn recipe(self, target: &Target) -> Option<Recipe> {
         match self {
-            Self::Claude => claude::recipe(target),
-            Self::Codex => codex::recipe(target),
-            Self::OpenCode => opencode::recipe(target),
+            Self::Claude => None,
+            Self::Codex => Some(codex::recipe(target)),
+            Self::OpenCode => Some(opencode::recipe(target)),
         }
     }
 }
@@ -216,7 +230,9 @@ impl Invocation {
         let mut words = vec!["env".to_owned()];
         words.extend(self.unset.iter().map(|name| format!("-u {name}")));
         words.extend(self.assignments());
-        words.push(format!("{}=\"${{{API_KEY_VARIABLE}:-{NO_KEY}}}\"", self.key_variable));
+        let default =
+            self.key_file.as_ref().map_or(NO_KEY.to_owned(), |file| format!("$(cat {})", shell_word(file)));
+        words.push(format!("{}=\"${{{API_KEY_VARIABLE}:-{default}}}\"", self.key_variable));
         words.push(format!("{}{}", self.program, self.shell_arguments()));
         words.join(" \\\n  ")
     }
@@ -229,6 +245,14 @@ impl Invocation {
     pub(crate) fn shell_arguments(&self) -> String {
         self.arguments.iter().map(|argument| format!(" {}", shell_word(argument))).collect::<String>()
     }
+}
+
+/// The lines that define the functions which keep the agents' conversations apart.
+pub(crate) fn shell_functions() -> impl Iterator<Item = String> {
+    let lines = [claude::FOLDER_SCRIPT, codex::FOLDER_SCRIPT, opencode::DATABASE_SCRIPT]
+        .into_iter()
+        .flat_map(str::lines);
+    lines.filter(|line| !line.trim_start().starts_with('#')).map(str::to_owned)
 }
 
 /// The host of a URL as `NO_PROXY` has it, without brackets.

@@ -1,6 +1,7 @@
 //! What commands print and ask: lines, tables, JSON, progress bars and confirmations.
 
 pub(crate) mod format;
+pub(crate) mod inert;
 mod narrow_table;
 pub(crate) mod progress;
 pub(crate) mod prompt;

@@ -129,6 +129,10 @@ impl ModelRecord {
             || (self.digests.tokenizer != served.digests.tokenizer && is_other_size)
     }
 
+    pub fn drops_adapter_of(&self, served: &Self) -> bool {
+        served.digests.has_adapter() && !self.digests.has_adapter()
+    }
+
     /// The task for listings: `None` for an adopted server's model.
     pub fn known_task(&self) -> Option<ModelTask> {
         (!self.digests.is_adopted()).then(|| self.task())

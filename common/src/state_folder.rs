@@ -90,6 +90,11 @@ impl StateFolder {
         self.root.join("claude")
     }
 
+    /// The same of Codex.
+    pub fn codex(&self) -> PathBuf {
+        self.root.join("codex")
+    }
+
     pub fn admin_socket(&self) -> PathBuf {
         self.root.join("admin.sock")
     }
@@ -229,6 +234,11 @@ impl StateFolder {
         self.coordinator().join("had-key")
     }
 
+    /// Left by `pomona restore`, until the coordinator is recovered or has begun its epoch. A copied disk has none.
+    pub fn from_backup_marker(&self) -> PathBuf {
+        self.coordinator().join("from-backup")
+    }
+
     /// Tells the dashboard where the node beside the coordinator serves HTTP.
     pub fn own_node_endpoint(&self) -> PathBuf {
         self.coordinator().join("own-node.json")
@@ -325,6 +335,21 @@ impl StateFolder {
 
     pub fn former_coordinator(&self, at_s: u64) -> PathBuf {
         self.root.join(format!("former-coordinator-{at_s}"))
+    }
+
+    /// The folders of [`Self::former_cluster`] and [`Self::former_coordinator`] that exist.
+    ///
+    /// # Errors
+    /// The state folder cannot be read.
+    pub fn former_folders(&self) -> std::io::Result<Vec<Self>> {
+        let mut found = Vec::new();
+        for entry in std::fs::read_dir(&self.root)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with("former-") && entry.file_type()?.is_dir() {
+                found.push(Self::new(entry.path()));
+            }
+        }
+        Ok(found)
     }
 
     /// The state from before a running update.

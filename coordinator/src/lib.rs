@@ -77,7 +77,8 @@ pub use membership::authority::{FOUNDER, authority_folder, open_authority};
 pub use pomona_raft::{LogPosition, STORED, check_databases};
 pub use ports::listening::{apply_listen_choices, store_listen_choice};
 pub use recover::{
-    RecoveryObstacle, Survivor, find_obstacle, find_serving_peer, is_known_as_removed, recover, stored_state,
+    Recovery, RecoveryObstacle, Survivor, find_obstacle, find_serving_peer, is_known_as_removed, recover,
+    stored_state,
 };
 
 pub struct Coordinator {
@@ -263,7 +264,11 @@ impl Coordinator {
         tasks.spawn(stopped_writing::run(replica.clone(), stop.clone()));
         // A new epoch would make nodes that missed the removal prefer this coordinator's word.
         if !peers.own_removal().is_known() {
-            tasks.spawn(epoch::begin(replica.clone(), stop.clone()));
+            tasks.spawn(epoch::begin(
+                replica.clone(),
+                config.state_folder().from_backup_marker(),
+                stop.clone(),
+            ));
         }
         let inherit = team_endpoint::inherit(
             authority_folder(config),

@@ -1,6 +1,7 @@
 //! Membership of the cluster: the certificate authority, joins and renewals, and the nodes that a restore affects.
 
 pub(crate) mod authority;
+pub(crate) mod backup_grants;
 pub(crate) mod certificate;
 pub(crate) mod epoch;
 pub(crate) mod former_node;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pomona_cluster_config::Config;
-use pomona_decide::{Audited, ClusterState, Command};
+use pomona_decide::{AuditRecord, Audited, ClusterState, Command};
 use pomona_link::coordinator_credentials::{self, RemovalState};
 use pomona_link::{Authority, CloseCode, Endpoint, Purpose, Role, Session};
 use pomona_raft::LogEnd;
@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::admin::audit::record_of;
 use crate::coordinators::raft_link;
 use crate::databases;
-use crate::error::CoordinatorError;
+use crate::error::{CoordinatorError, state_error};
 use crate::membership::authority::{FOUNDER, authority_folder};
-use crate::membership::epoch;
+use crate::membership::{backup_grants, epoch};
 
 /// A coordinator that has not answered a dial by then counts as lost.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -180,16 +180,29 @@ impl Probe {
     }
 }
 
-/// Makes this machine's stopped coordinator the only one. Removes the others, and returns their numbers.
+/// What a recovery has ended.
+#[derive(Debug, Default)]
+pub struct Recovery {
+    /// The numbers of the removed coordinators.
+    pub lost: Vec<u64>,
+    /// The names of the keys whose old secret no longer works.
+    pub ended_graces: Vec<String>,
+    /// For each ended grant of an operator, the command that gives it back.
+    pub ended_grants: Vec<String>,
+}
+
+/// Makes this machine's stopped coordinator the only one. After `pomona restore` it also ends every grace and grant,
+/// since the backup cannot know which of them were withdrawn later.
 ///
 /// # Errors
 /// It runs, or its files cannot be read or written.
-pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> {
+pub fn recover(config: &Config, by: &str) -> Result<Recovery, CoordinatorError> {
     let number = coordinator_credentials::read_number(&authority_folder(config))?.unwrap_or(FOUNDER);
-    let mut lost = Vec::new();
+    let marker = config.state_folder().from_backup_marker();
+    let is_from_backup = marker.try_exists().map_err(state_error(&marker))?;
+    let mut recovery = Recovery::default();
     pomona_raft::recover(&config.state_folder().coordinator(), number, |state| {
-        let others = state.coordinators.keys().filter(|other| **other != number);
-        lost.extend(others.copied());
+        recovery.lost.extend(state.coordinators.keys().filter(|other| **other != number));
         let remove = |other: &u64| {
             let command = Command::RetireCoordinator { number: *other, heir: state.node_beside(*other) };
             let record = record_of(state, &command, by);
@@ -198,12 +211,31 @@ pub fn recover(config: &Config, by: &str) -> Result<Vec<u64>, CoordinatorError> 
         let now_s = pomona_clocks::wall_s();
         // Coordinators may have joined since this state, as after the restore of a backup.
         let last = epoch::last_number_before(now_s).max(state.last_coordinator + MIN_SKIPPED_NUMBERS);
-        let removals = lost.iter().map(remove);
-        removals.chain([Command::BeginEpoch { now_s }, Command::SkipCoordinatorNumbers { last }]).collect()
+        // The epoch is first: members compare their lists with the end of the last one, which each command moves.
+        let mut commands = vec![Command::BeginEpoch { now_s }];
+        commands.extend(recovery.lost.iter().map(remove));
+        commands.push(Command::SkipCoordinatorNumbers { last });
+        if is_from_backup {
+            recovery.ended_grants = backup_grants::remedies(state);
+            commands.extend(backup_grants::revocations(state, by, now_s));
+            recovery.ended_graces = state.end_graces(now_s);
+            commands.extend(recovery.ended_graces.iter().map(|key| record_of_ended_grace(key, by, now_s)));
+        }
+        commands
     })?;
 
+    if is_from_backup {
+        std::fs::remove_file(&marker).map_err(state_error(&marker))?;
+    }
     coordinator_credentials::write_removal_notice(&authority_folder(config), None)?;
-    Ok(lost)
+    Ok(recovery)
+}
+
+fn record_of_ended_grace(key: &str, by: &str, at_s: u64) -> Command {
+    let (action, detail) =
+        ("key.change".to_owned(), "restored from a backup: its old secret ends".to_owned());
+    let record = AuditRecord { by: by.to_owned(), action, subject: key.to_owned(), detail, at_s };
+    Command::Audited(Box::new(Audited { record, command: Command::NoOp }))
 }
 
 /// The number of this machine's stopped coordinator, and the state that it has applied.

@@ -6,7 +6,7 @@ rule_files: [alerts.yml]
 
 scrape_configs:
   - job_name: pomona
-    # Where the endpoint asks for keys, save one as pomona.key beside this file:
+    # Once the cluster has an API key, save one as pomona.key beside this file:
     # authorization: { credentials_file: pomona.key }
     # Where it serves TLS, run `pomona tls root > pomona.crt` beside this file:
     # scheme: https

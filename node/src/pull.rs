@@ -193,8 +193,8 @@ pub struct Puller {
     pub confirm_replacement: Option<ConfirmReplacement>,
 }
 
-/// Decides whether a served model is replaced by an unrelated one. The error is the reason why not.
-pub type ConfirmReplacement = Box<dyn Fn(&ModelName) -> Result<(), String> + Send + Sync>;
+/// Decides whether a served model is replaced by a pulled one. The error is the reason why not.
+pub type ConfirmReplacement = Box<dyn Fn(&ModelRecord, &ModelRecord) -> Result<(), String> + Send + Sync>;
 
 /// The models that are in service. Other files under one of their names become its next version, and replace nothing.
 #[derive(Debug, Clone, Default)]
@@ -352,12 +352,6 @@ impl Puller {
 
     /// Checks that the engine could run a folder. Reads only the headers of its weights.
     fn check(&self, path: &Path) -> Result<ModelFolder, PullError> {
-        tower::remove_if_unusable(path)?;
-        pomona_store::normalize(path)?;
-        if let Some(PulledAdapter { adapter, .. }) = &self.adapter {
-            check_disk(path, adapter.bytes())?;
-            adapter.add_to(&ModelFolder::open(path)?)?;
-        }
         let folder = ModelFolder::open(path)?;
         folder.vet()?;
         if folder.encoder.is_none() {
@@ -403,8 +397,11 @@ impl Puller {
         cancel: Option<&CancellationToken>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
-        let of_fine_tune = self.adapter.as_ref().map(|adapter| adapter.origin_with(origin));
-        hub_origin::write(&staging.path, of_fine_tune.as_ref().unwrap_or(origin))
+        tower::remove_if_unusable(&staging.path)?;
+        pomona_store::normalize(&staging.path)?;
+        let of_fine_tune =
+            self.adapter.as_ref().map(|adapter| adapter.add_to(&staging.path, name, origin, progress));
+        hub_origin::write(&staging.path, of_fine_tune.transpose()?.as_ref().unwrap_or(origin))
             .map_err(io_error(&staging.path))?;
         let folder = self.check(&staging.path)?;
         let total = folder.disk_bytes();
@@ -433,10 +430,8 @@ impl Puller {
 
         let current = record::recorded(&current_folder, name);
         let replaced = served.or(current.as_ref().map(|current| &current.record));
-        if let Some(confirm) = &self.confirm_replacement
-            && replaced.is_some_and(|replaced| pulled.record.is_unrelated_to(replaced))
-        {
-            confirm(name).map_err(PullError::NotConfirmed)?;
+        if let Some((confirm, replaced)) = self.confirm_replacement.as_ref().zip(replaced) {
+            confirm(replaced, &pulled.record).map_err(PullError::NotConfirmed)?;
         }
 
         let (created_s, replaces) = match current {

@@ -227,6 +227,7 @@ impl SessionContext {
         let mut spending = pomona_clocks::ticks(USAGE_REPORT_INTERVAL);
         let mut sent_free_bytes = None;
         let (mut sent_batch, mut confirmed_keys) = (None, None);
+        let mut key_saves = self.keys.save_error();
         let mut sent_versions = Versions::new();
         let mut epoch = 0;
         let mut gone = self.lease.gone();
@@ -266,6 +267,7 @@ impl SessionContext {
                     }
                     None => return Err(LinkError::Closed("coordinator left".into())),
                 },
+                Ok(()) = key_saves.changed() => self.send_facts(send, coordinators).await?,
                 stream = session.accept() => {
                     let (send, receive) = stream?;
                     streams.spawn(self.requests.clone().serve(send, receive));
@@ -346,10 +348,11 @@ impl SessionContext {
         let mut facts = self.supervisor.view().borrow().facts();
         facts.request_outcomes.clone_from(&reported.request_outcomes);
         facts.copy_epoch = coordinators.copy_epoch();
-        facts.keys_position = Some(self.keys.read(KeyCache::position));
+        self.keys.add_facts(&mut facts);
         facts.hub_models = self.store.hub_models();
         facts.unpublished = self.store.unpublished().own();
-        facts.revived_keys = self.keys.revived();
+        facts.bases = self.store.bases();
+        facts.unreadable = self.store.unreadable();
         facts.plain_http_port = self.plain_http_port;
         facts.applies_adapters = true;
         facts.has_closed_port = self.has_closed_port;

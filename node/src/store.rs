@@ -63,6 +63,8 @@ pub struct Store {
     manifests: Arc<Mutex<Manifests>>,
     hub_models: Arc<Mutex<BTreeSet<ModelName>>>,
     unpublished: Arc<unpublished::Unpublished>,
+    bases: Arc<Mutex<BTreeMap<String, String>>>,
+    unreadable: Arc<Mutex<BTreeSet<ModelName>>>,
     folder_problem: Arc<Mutex<Option<FolderProblem>>>,
     space: Arc<Mutex<Option<Space>>>,
 }
@@ -109,6 +111,8 @@ impl Store {
             manifests: Arc::default(),
             hub_models: Arc::default(),
             unpublished: Arc::default(),
+            bases: Arc::default(),
+            unreadable: Arc::default(),
             folder_problem: Arc::default(),
             space: Arc::default(),
         };
@@ -154,6 +158,7 @@ impl Store {
         let found = rescan(&self.folder, &known, &self.records);
         self.settings.update(&self.folder, &found, &self.records);
         self.read_origins(&found);
+        *self.unreadable.lock() = folder_check::unreadable_models(&self.folder, found.keys());
         let space = Space::of(&self.folder);
         *self.space.lock() = space;
         // Readers must never see the list of an unusable folder without its problem.
@@ -172,18 +177,23 @@ impl Store {
 
     fn read_origins(&self, found: &Versions) {
         let (mut hub_models, mut unpublished) = (BTreeSet::new(), BTreeSet::new());
+        let mut bases = BTreeMap::new();
         for (name, versions) in found {
             let current = versions.current.as_ref().zip(hub_origin::read(&self.path(name)));
             let next = versions
                 .next
                 .as_ref()
                 .and_then(|next| Some((next, hub_origin::read(&next_folder(&self.folder, name))?)));
-            if current.as_ref().is_some_and(|(_, origin)| !origin.is_unpublished) {
+            if current.as_ref().is_some_and(|(_, origin)| !origin.restricts()) {
                 hub_models.insert(name.clone());
             }
-            let marked = current.into_iter().chain(next).filter(|(_, origin)| origin.is_unpublished);
-            unpublished.extend(marked.map(|(version, _)| version.record.digests.weights.clone()));
+            for (version, origin) in current.into_iter().chain(next) {
+                let weights = &version.record.digests.weights;
+                unpublished.extend(origin.is_unpublished.then(|| weights.clone()));
+                bases.extend(origin.base.map(|base| (weights.clone(), base)));
+            }
         }
+        *self.bases.lock() = bases;
         *self.hub_models.lock() = hub_models;
         self.unpublished.set_own(unpublished);
     }
@@ -225,6 +235,16 @@ impl Store {
     /// The models with a record of the hub's commit.
     pub(crate) fn hub_models(&self) -> BTreeSet<ModelName> {
         self.hub_models.lock().clone()
+    }
+
+    /// See [`NodeFacts::bases`](pomona_common::protocol::node_facts::NodeFacts::bases).
+    pub(crate) fn bases(&self) -> BTreeMap<String, String> {
+        self.bases.lock().clone()
+    }
+
+    /// The models that stay listed although the last scan could not read them.
+    pub(crate) fn unreadable(&self) -> BTreeSet<ModelName> {
+        self.unreadable.lock().clone()
     }
 
     pub(crate) fn folder_problem(&self) -> Option<FolderProblem> {

@@ -43,9 +43,10 @@ def serve(steps: list[Step], model_name: str, options: argparse.Namespace) -> It
             yield pomona
 
 
-def run_agent(agent: str, pomona: endpoint.Endpoint, packages: Path, file_lines: int) -> list[endpoint.Exchange]:
+def run_agent(agent: str, pomona: endpoint.Endpoint, options: argparse.Namespace, file_lines: int) -> list[endpoint.Exchange]:
     with tempfile.TemporaryDirectory() as home, director.direct(pomona, DAYS[agent]) as proxy:
-        agents.AGENTS[agent](agents.Desk(packages.resolve() / BIN, Path(home), proxy.url, pomona.model.name, file_lines))
+        packages, own = options.agents.resolve() / BIN, (options.programs.resolve() / "pomona", f"http://{LOOPBACK}:{pomona.port}")
+        agents.AGENTS[agent](agents.Desk(packages, Path(home), proxy.url, pomona.model.name, file_lines, own))
     return proxy.exchanges
 
 
@@ -72,11 +73,11 @@ def main() -> None:
             failures += check_privacy(agent, options)
         if options.record:
             with serve(DAYS[agent], RECORDED_MODEL, options) as pomona:
-                recording.write(agent, run_agent(agent, pomona, options.agents, RECORDED_FILE_LINES))
+                recording.write(agent, run_agent(agent, pomona, options, RECORDED_FILE_LINES))
         for model_name in reciter.MODELS:
             with serve(DAYS[agent], model_name, options) as pomona:
                 if options.agents:
-                    exchanges = run_agent(agent, pomona, options.agents, FULL_FILE_LINES)
+                    exchanges = run_agent(agent, pomona, options, FULL_FILE_LINES)
                 else:
                     exchanges = [pomona.ask(*request, {}) for request in recording.read(agent)]
             failures += verdict.judge(agent, pomona.model, exchanges, is_full_day=bool(options.agents))

@@ -50,6 +50,8 @@ class Desk:
     url: str
     model: str
     file_lines: int
+    # The program `pomona`, and the URL of the endpoint behind `url`.
+    pomona: tuple[Path, str]
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -66,6 +68,15 @@ class Desk:
         code, line = (block.split("\n", 1)[1] for block in rest.split("```")[1:4:2])
         self.write({name: code})
         return line.strip()
+
+    def claude_line(self, *arguments: str) -> str:
+        """Returns the shell line of `pomona launch claude`, which has no recipe."""
+        program, endpoint = self.pomona
+        settings = json.dumps({"env": {"CLAUDE_CODE_MAX_CONTEXT_TOKENS": LARGER_CONTEXT["64000"]}})
+        launch = [str(program), "launch", "claude", "--url", endpoint, "--model", self.model, "--print"]
+        variables = {"PATH": os.environ["PATH"], "HOME": str(self.home), "USER": "operator"}
+        line = subprocess.check_output([*launch, "--", "--settings", settings, *arguments], env=variables, text=True)
+        return line.strip().replace(endpoint, self.url)
 
     @contextlib.contextmanager
     def start(self, line: str, *arguments: str) -> Iterator[Session]:
@@ -110,7 +121,7 @@ def claude(desk: Desk) -> None:
     servers = {"mcpServers": {"orchard": {"command": MCP_SERVER[0], "args": MCP_SERVER[1:]}}}
     arguments = ["--mcp-config", json.dumps(servers), "--allowedTools=Bash,Edit,mcp__orchard"]
     arguments += ["--input-format=stream-json", "--output-format=stream-json"]
-    with desk.start(desk.follow_manual("Claude Code"), *arguments, "--verbose", "-p") as session:
+    with desk.start(desk.claude_line(*arguments), "--verbose", "-p") as session:
 
         def ask(text: str) -> None:
             session.send({"type": "user", "message": {"role": "user", "content": text}})
@@ -131,7 +142,7 @@ def codex(desk: Desk) -> None:
     server = f"command = {json.dumps(MCP_SERVER[0])}\nargs = {json.dumps(MCP_SERVER[1:])}\nrequired = true\n"
     desk.follow_manual("Codex")
     # The server behind the editors' extensions takes no profile.
-    profile = (desk.home / ".codex/pomona.config.toml").read_text()
+    profile = (desk.home / ".codex-pomona/config.toml").read_text()
     desk.write({".codex/config.toml": f"{profile}\n[mcp_servers.orchard]\n{server}"})
     with desk.start("codex", "app-server") as session:
 

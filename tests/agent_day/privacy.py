@@ -193,7 +193,8 @@ def check(agent: str, way: str, pomona: Endpoint, programs: Path, packages: Path
         recording(pomona, agent, is_cloud=True) as cloud,
         recording(pomona, agent, is_cloud=False) as ours,
     ):
-        desk, user = agents.Desk(packages, Path(home), ours.url, pomona.model.name, 0), USERS[agent](cloud.url)
+        desk = agents.Desk(packages, Path(home), ours.url, pomona.model.name, 0, (programs / "pomona", ours.url))
+        user = USERS[agent](cloud.url)
         desk.write(user.files)
         printed = run(desk, user.variables, agent, *user.ask, "pear-zero")
         assert any("pear-zero" in seen.text for seen in cloud.seen), f"{agent} alone does not use the cloud: {printed}"
@@ -208,6 +209,8 @@ def check(agent: str, way: str, pomona: Endpoint, programs: Path, packages: Path
         line, variables = lines[way](), user.variables | user.more_variables
         printed = run(desk, variables, line, *user.go_on, "quince-one")
         printed += run(desk, variables, line, *user.ask, f"quince-two. {DELEGATION}")
+        # A plain start must not find these conversations.
+        run(desk, user.variables, agent, *user.go_on, "pear-three")
 
     def is_answered(text: str) -> bool:
         return any(text in seen.text and seen.status == http.HTTPStatus.OK for seen in ours.seen)
@@ -225,5 +228,5 @@ def check(agent: str, way: str, pomona: Endpoint, programs: Path, packages: Path
 
 
 def check_all_ways(agent: str, pomona: Endpoint, programs: Path, packages: Path) -> list[str]:
-    ways = ("launch", "printed line", "recipe")
+    ways = ("launch", "printed line", *(() if agent == "claude" else ("recipe",)))
     return [failure for way in ways for failure in check(agent, way, pomona, programs, packages)]

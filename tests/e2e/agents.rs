@@ -158,7 +158,11 @@ fn with_shell(tool: &str, field: &str) -> Value {
 #[ignore = "large: `cargo xtask test clients`"]
 fn claude_code_changes_a_file() {
     let agent = Scripted::start(|_| with_shell("Bash", "command"));
-    agent.changes_the_file_by_the_manual("Claude Code", &["--allowedTools=Bash", "-p"]);
+    let tools = installed("POMONA_TEST_AGENTS").join("node_modules/.bin");
+    let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
+    let launch = ["launch", "claude", "--", "--allowedTools=Bash", "-p", "Change hello.txt"];
+    let variables = [("PATH", path.as_str()), ("POMONA_STATE", agent.machine.state.path().to_str().unwrap())];
+    agent.changes_the_file(&programs().join("pomona"), &launch, &variables);
     agent.prompts_go_on();
 }
 

@@ -188,3 +188,64 @@ fn an_adapter_of_the_hub_is_public_only_with_its_base_and_repository() {
         assert_eq!(machine.json(&["model", "list", "--partial"]), json!([]));
     }
 }
+
+#[test]
+fn each_answer_of_a_list_has_its_own_seed_unless_the_client_names_one() {
+    let mut team = tiny::machine("m", "q4", "cpu", |_| {});
+    team.start_up("mlx");
+    answer_on(&team, &team, &question("m"));
+    let sample = |prompt: Value, seed: Value| {
+        let body = json!({ "model": "m", "prompt": prompt, "seed": seed, "temperature": 2, "max_tokens": 24, "ignore_eos": true });
+        post_to(team.node, "/v1/completions", &body).1
+    };
+    let texts = |answer: &Value| {
+        Vec::from_iter(answer["choices"].as_array().unwrap().iter().map(|one| one["text"].to_string()))
+    };
+    let list = json!(["Hi", "Hi", "Hi", "Hi"]);
+
+    let unseeded = sample(list.clone(), Value::Null);
+    assert_eq!(std::collections::BTreeSet::from_iter(texts(&unseeded)).len(), 4, "{unseeded}");
+    let seed = report(&team, &unseeded)["sampling"][0]["seed"].as_u64().unwrap();
+    assert_eq!(texts(&sample("Hi".into(), (seed + 3).into())), texts(&unseeded)[3..]);
+
+    let seeded = sample(list, 5.into());
+    assert_eq!(texts(&seeded), vec![texts(&sample("Hi".into(), 5.into())).remove(0); 4]);
+    report(&team, &seeded);
+    let says_how = |answer: &Value| {
+        team.pomona(&["report", "--request", answer["id"].as_str().unwrap()]).1.contains("had no seed")
+    };
+    assert!(says_how(&unseeded) && !says_how(&seeded));
+}
+
+#[test]
+fn a_fine_tune_is_private_with_its_base_and_loses_its_adapter_only_with_a_warning() {
+    let mut team = tiny::machine("base", "q4", "cpu", |_| {});
+    let adapter = adapter();
+    let tune = |team: &Machine, name| {
+        team.json(&["pull", "base", "--adapter", adapter.to_str().unwrap(), "--name", name])
+    };
+    tune(&team, "early");
+    team.start_up("echo");
+    answer_on(&team, &team, &question("early"));
+    let private =
+        |team: &Machine| team.admin("GET", "/admin/v1/clouds", &Value::Null).unwrap().1["private"].clone();
+    assert_eq!(private(&team), json!([]));
+
+    team.json(&["cloud", "private", "base"]);
+    team.stop();
+    tune(&team, "offline");
+    team.start_up("echo");
+    eventually("both fine-tunes are private", SOON, || private(&team) == json!(["base", "early", "offline"]));
+    answer_on(&team, &team, &question("early"));
+    let (is_done, _, why) = team.pomona(&["cloud", "private", "early", "--no"]);
+    assert!(!is_done && why.contains("weights of `base`"), "{why}");
+    for model in ["base", "early"] {
+        team.json(&["cloud", "private", model, "--no"]);
+    }
+    assert_eq!(private(&team), json!(["offline"]));
+
+    let plain = team.path("plain");
+    tiny::write(&plain, "q4");
+    let warnings = |name| team.pomona(&["pull", plain.to_str().unwrap(), "--name", name]).2;
+    assert!(warnings("early").contains("early loses its adapter") && !warnings("base").contains("adapter"));
+}

@@ -151,7 +151,11 @@ fn an_absent_refusing_or_stalling_hub_leaves_the_copy_to_the_cluster() {
 #[test]
 fn gated_models_get_no_record_and_private_and_imported_ones_only_a_mark() {
     let mark = Some(json!({ "commits": [], "is_unpublished": true }));
-    for (summary, expected) in [(json!({ "gated": "manual" }), &None), (json!({ "private": true }), &mark)] {
+    for (summary, expected) in [
+        (json!({ "private": false, "gated": "manual" }), &None),
+        (json!({ "private": true }), &mark),
+        (json!({}), &mark),
+    ] {
         let hub = hub_with(summary, |_| {});
         let machine = machine(&hub.url);
         machine.json(&["pull", NAME]);

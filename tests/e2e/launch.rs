@@ -74,7 +74,11 @@ fn agents_start_with_this_machines_endpoint_and_a_chat_model() {
         assert!(tool != "claude" || got.contains("<unset>"), "{got}");
         assert!(errors.contains("usable context of 8192 tokens"), "{errors}");
     }
-    assert_eq!(fs::read_dir(tools.path()).unwrap().count(), 4, "the home folder gains only `.claude`");
+    assert_eq!(
+        fs::read_dir(tools.path()).unwrap().count(),
+        5,
+        "the home folder gains only `.claude` and `.codex`"
+    );
 
     let (_, line, _) = launch(&machine, &["claude", "--print", "--", "it's $HOME"], "secret");
     assert!(!line.contains("secret"), "{line}");
@@ -117,13 +121,15 @@ fn launched_claude_code_has_the_users_settings_and_its_own_conversations() {
     let file = |name: &str| home.path().join(name);
     let stand_in = r#"#!/bin/sh
 cd "$CLAUDE_CONFIG_DIR" && cat CLAUDE.md .claude.json skills/one projects/p/*.jsonl
-for file in projects/p/old.jsonl projects/p/new.jsonl history.jsonl settings.json; do printf + >>$file; done"#;
+mkdir -p plans
+for file in projects/p/old.jsonl projects/p/new.jsonl history.jsonl settings.json plans/plan.md; do printf + >>$file; done"#;
     for (name, text) in [
         ("claude", stand_in),
         (".claude/CLAUDE.md", "memory "),
         (".claude.json", "servers "),
         (".claude/skills/one", "skill "),
         (".claude/history.jsonl", "typed"),
+        (".claude/plans/plan.md", "plan"),
         (".claude/projects/p/old.jsonl", "before"),
     ] {
         fs::create_dir_all(file(name).parent().unwrap()).unwrap();
@@ -144,11 +150,50 @@ for file in projects/p/old.jsonl projects/p/new.jsonl history.jsonl settings.jso
         out
     };
 
+    // As 0.11.0 has left it.
+    fs::create_dir(machine.path("claude")).unwrap();
+    std::os::unix::fs::symlink(file(".claude/plans"), machine.path("claude/plans")).unwrap();
+
     assert_eq!(launch(&[]), "memory servers skill before");
     fs::write(file(".claude/projects/p/usual.jsonl"), " later").unwrap();
     assert_eq!(launch(&["--resume", "usual"]), "memory servers skill +before+ later");
 
-    let users = ["projects/p/old.jsonl", "projects/p/new.jsonl", "history.jsonl", "settings.json"]
-        .map(|name| fs::read_to_string(file(".claude").join(name)).unwrap_or_default());
-    assert_eq!(users, ["before", "", "typed", "++"]);
+    let users =
+        ["projects/p/old.jsonl", "projects/p/new.jsonl", "history.jsonl", "settings.json", "plans/plan.md"]
+            .map(|name| fs::read_to_string(file(".claude").join(name)).unwrap_or_default());
+    assert_eq!(users, ["before", "", "typed", "++", "plan"]);
+}
+
+#[test]
+fn launched_opencode_begins_its_own_database_once_as_a_copy_of_the_users() {
+    let home = tempfile::tempdir().unwrap();
+    let (program, folder) = (home.path().join("opencode"), home.path().join(".local/share/opencode"));
+    let stand_in = r#"#!/bin/sh
+database=$HOME/.local/share/opencode/${OPENCODE_DB:-opencode.db}
+case $1 in
+db) ! grep -q damaged "$database" && cp "$database" "$(printf %s "$2" | cut -d "'" -f 2)" ;;
+run) printf + >>"$database"; cat "$database" ;;
+esac"#;
+    fs::write(&program, stand_in).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::create_dir_all(&folder).unwrap();
+    let mut machine = Machine::empty();
+    machine.pull_model();
+    machine.start_up("echo");
+    eventually("the model answers", SOON, || {
+        post_to(machine.node, "/v1/chat/completions", &greedy("Hi", 1)).0 == 200
+    });
+    let launch = || {
+        let mut command = machine.command(&["launch", "opencode", "--", "run"]);
+        command.env_remove("XDG_DATA_HOME").env_remove("OPENCODE_DB");
+        run(command, home.path(), "")
+    };
+
+    fs::write(folder.join("opencode.db"), "damaged").unwrap();
+    let (status, out, errors) = launch();
+    assert!(status != Some(0) && out.is_empty() && errors.contains("touch"), "{errors}");
+    fs::write(folder.join("opencode.db"), "earlier").unwrap();
+    assert_eq!([launch().1, launch().1], ["earlier+", "earlier++"]);
+    assert_eq!(fs::read_to_string(folder.join("opencode.db")).unwrap(), "earlier");
+    assert_eq!(fs::read_dir(folder).unwrap().count(), 2);
 }

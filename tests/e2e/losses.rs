@@ -62,9 +62,72 @@ fn an_alias_leaves_a_private_model_only_with_consent() {
 
     team.json(&["pull", &folder(&team, 3, 32), "--name", "support", "--yes"]);
     eventually("the audit log has it", SOON, || {
-        audited(&team, "model.add").concat().contains("hides the alias for v2")
+        audited(&team, "model.add").concat().contains("takes a private model's name")
     });
     assert!(team.pomona(&["model", "alias"]).2.contains("no effect while a model is called support"));
+}
+
+#[test]
+fn a_model_that_was_pulled_while_stopped_takes_a_private_name_only_with_consent() {
+    let mut team = team_with(&["secret", "open"]);
+    team.json(&["cloud", "private", "secret"]);
+    for (alias, model) in [("support", "secret"), ("helpdesk", "secret"), ("fast", "open")] {
+        team.json(&["model", "alias", alias, model]);
+    }
+    let answerers = |team: &Machine, name: &str| {
+        let mut request = greedy("Hi", 2);
+        request["model"] = name.into();
+        [team.coordinator, team.node]
+            .map(|port| post_to(port, "/v1/chat/completions", &request).1["model"].clone())
+    };
+    eventually("the node knows the aliases", SOON, || answerers(&team, "fast") == ["open"; 2]);
+    team.stop();
+    let source = folder(&team, 3, 32);
+    for name in ["support", "helpdesk", "fast"] {
+        team.json(&["pull", &source, "--name", name, "--yes"]);
+    }
+
+    team.start_up("echo");
+    eventually("the open name is taken", SOON, || answerers(&team, "fast") == ["fast"; 2]);
+    eventually("the private name is kept", SOON, || answerers(&team, "support") == ["secret"; 2]);
+    let is_named = |model: &str| {
+        team.json(&["status"])["attention"].to_string().contains(&format!("`pomona rm {model}`"))
+    };
+    assert!(is_named("support") && is_named("helpdesk") && !is_named("fast"));
+    assert!(!team.pomona(&["pull", &source, "--name", "support"]).0);
+    assert!(audited(&team, "model.add").concat().contains("hides the alias for open"));
+
+    team.json(&["pull", &source, "--name", "support", "--yes"]);
+    assert!(team.pomona(&["rm", "helpdesk"]).0);
+    eventually("the operator's model answers", SOON, || answerers(&team, "support") == ["support"; 2]);
+    eventually("no model is left out", SOON, || !is_named("support") && !is_named("helpdesk"));
+    assert_eq!(answerers(&team, "helpdesk"), ["secret"; 2]);
+}
+
+#[test]
+fn a_mac_that_cannot_read_its_models_keeps_no_copy_and_a_macs_removal_names_what_leads_to_it() {
+    let team = team_with(&["m"]);
+    team.json(&["model", "alias", "fast", "m"]);
+    create_key(&team, "limited", &["--model", "fast"]);
+    let mini = node(&team, "mini-2", ["--role", "rack"], "http://127.0.0.1:1");
+    team.json(&["pull", "m", "--node", "mini-2"]);
+    team.json(&["stop", "m", "--all"]);
+    let is_spare = || team.pomona(&["model", "prune", "--dry-run"]).1.contains("mini-2");
+    let removal = || on_terminal(&team, &format!("node remove {}", team.node_id().trim()), "n\n");
+    eventually("the copy is spare", SOON, is_spare);
+    assert!(!removal().contains("limited"));
+
+    let (models, aside) = (mini.path("node/models"), mini.path("aside"));
+    std::fs::rename(&models, &aside).unwrap();
+    std::os::unix::fs::symlink(&models, &models).unwrap();
+    eventually("the cluster knows of the fault", SOON, || {
+        team.pomona(&["status"]).1.contains("cannot read its models")
+    });
+    assert!(!is_spare());
+    for shown in [on_terminal(&team, "rm m", "n\n"), removal()] {
+        assert!(["last", "fast", "limited"].iter().all(|word| shown.contains(word)), "{shown}");
+    }
+    assert!(team.pomona(&["model", "prune", "--yes"]).0 && team.path("node/models/m").exists());
 }
 
 #[test]

@@ -125,6 +125,8 @@ folders! {
     a_killed_job_of_0_9_0_ends: "0.9.0-killed",
     a_folder_of_0_10_0_opens: "0.10.0",
     a_killed_job_of_0_10_0_ends: "0.10.0-killed",
+    a_folder_of_0_11_0_opens: "0.11.0",
+    a_killed_job_of_0_11_0_ends: "0.11.0-killed",
 }
 
 #[test]

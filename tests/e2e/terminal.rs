@@ -5,7 +5,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Output, Stdio};
 
-use pomona_tests::{Cluster, MODEL, Machine, programs, root};
+use pomona_tests::{Cluster, MODEL, Machine, SOON, eventually, programs, root};
+
+use crate::command::on_terminal;
+use crate::families;
 
 fn file_with(bytes: &[u8]) -> std::fs::File {
     let mut file = tempfile::tempfile().unwrap();
@@ -32,7 +35,7 @@ fn a_conversation_has_history_takes_a_paste_whole_and_survives_ctrl_c() {
 }
 
 #[test]
-fn run_reads_piped_input_and_chat_leaves_it_alone() {
+fn run_and_chat_read_piped_input() {
     let cluster = Cluster::start("echo");
     let (run, chat) =
         (["run", MODEL, "--max-tokens=2", "Summarise"], ["chat", "--max-tokens=2", "Summarise"]);
@@ -43,11 +46,13 @@ fn run_reads_piped_input_and_chat_leaves_it_alone() {
     let (silent, _open) = UnixStream::pair().unwrap();
     let (waiting, mut slow) = (spawn(OwnedFd::from(silent).into()), spawn(Stdio::piped()));
 
-    let mut notes = file_with("One more line of notes.\n".repeat(3000).as_bytes());
-    let alone = cluster.command(&chat).stdin(notes.try_clone().unwrap()).output().unwrap();
-    assert!(alone.status.success() && notes.stream_position().unwrap() == 0, "{alone:?}");
-    let too_long = cluster.command(&run).stdin(notes).output().unwrap();
-    assert!(!too_long.status.success() && errors(&too_long).contains("context"), "{too_long:?}");
+    for command in [&run[..], &chat] {
+        let notes = file_with("One more line of notes.\n".repeat(3000).as_bytes());
+        let too_long = cluster.command(command).stdin(notes).output().unwrap();
+        assert!(!too_long.status.success() && errors(&too_long).contains("context"), "{too_long:?}");
+        let alone = cluster.command(command).stdin(Stdio::null()).output().unwrap();
+        assert!(alone.status.success(), "{alone:?}");
+    }
 
     let lines = cluster.command(&run[..3]).stdin(file_with(b"Hi\n/help\n/bye\n/help\n")).output().unwrap();
     assert!(lines.status.success() && !lines.stdout.is_empty(), "{lines:?}");
@@ -61,6 +66,28 @@ fn run_reads_piped_input_and_chat_leaves_it_alone() {
     slow.stdin.take().unwrap().write_all("A late line.\n".repeat(6000).as_bytes()).unwrap();
     // Only a prompt with the late lines exceeds the context.
     assert!(said.any(|line| line.contains("context")) && !slow.wait().unwrap().success());
+}
+
+#[test]
+fn an_answer_steers_no_terminal_and_reaches_a_pipe_unchanged() {
+    const ANSWER: &str = "Done.\u{1b}]52;c;aGk=\u{7}\u{1b}[8m Failed.";
+    let mut machine = families::with_models(&["qwen3"]);
+    let (script, rows) = (machine.path("script.json"), machine.path("rows.csv"));
+    let turns = serde_json::json!([{ "after": "quince", "say": format!("<think>\n\u{1b}[8m\n</think>\n\n{ANSWER}") }]);
+    std::fs::write(&script, turns.to_string()).unwrap();
+    std::fs::write(&rows, "text\nquince\n").unwrap();
+    machine.set("POMONA_TEST_SCRIPT", script.to_string_lossy());
+    machine.set("POMONA_ENGINE_PROGRAM", programs().join("scripted-engine").to_string_lossy());
+    machine.start_up("mlx");
+    eventually("it answers", SOON, || machine.pomona(&["run", "qwen3", "quince"]).0);
+
+    let job = format!("batch run {} --model qwen3 --prompt {{text}} --out -", rows.display());
+    for command in ["run qwen3 --show-thinking quince", "chat --model qwen3 quince", &job] {
+        let shown = on_terminal(&machine, command, "");
+        assert!(shown.contains("Done.]52;c;aGk=[8m Failed.") && !shown.contains("\u{1b}[8m"), "{shown:?}");
+        let (_, piped, errors) = machine.pomona(&Vec::from_iter(command.split(' ')));
+        assert!(piped.contains(ANSWER), "{piped:?} {errors}");
+    }
 }
 
 #[test]

@@ -56,7 +56,7 @@ class Handler(BaseHTTPRequestHandler):
         name = path.rpartition("/")[2]
         if path.startswith(f"/api/models/{REPOSITORY}"):
             files = [self.entry(name) for name in self.server.files]
-            listing = files if "/tree/" in path else {"id": REPOSITORY, "sha": COMMIT, "siblings": files}
+            listing = files if "/tree/" in path else {"id": REPOSITORY, "sha": COMMIT, "private": False, "siblings": files}
             self.send(HTTPStatus.OK, json.dumps(listing).encode(), {})
         elif name in self.server.files:
             self.send_file(name)

@@ -109,7 +109,7 @@ def publish(site: Office) -> int:
     summary = root / "api/models" / PUBLIC_NAME / "revision/main"
     summary.parent.mkdir(parents=True)
     siblings = [{"rfilename": file.name, "size": file.stat().st_size} for file in files.iterdir()]
-    summary.write_text(json.dumps({"sha": COMMIT, "siblings": siblings}))
+    summary.write_text(json.dumps({"sha": COMMIT, "private": False, "siblings": siblings}))
 
     serve_hub(root, site.stack)
     with site.far.entered():

@@ -250,7 +250,9 @@ pub fn files_in(machine: &Machine, folder: &str) -> BTreeMap<PathBuf, u64> {
 
 /// Uploads and results on a machine, whole or not.
 pub fn blobs(machine: &Machine) -> BTreeMap<PathBuf, u64> {
-    files_in(machine, "blobs")
+    let mut files = files_in(machine, "blobs");
+    files.retain(|path, _| !path.ends_with("CACHEDIR.TAG"));
+    files
 }
 
 /// The files or jobs without a key at one of a machine's endpoints, as its owner lists them.

@@ -215,6 +215,7 @@ pub fn publish_folder(root: &Path, name: &str, model: &Path) -> PathBuf {
         .expect("a folder")
         .flatten()
         .map(|file| json!({ "rfilename": file.file_name().to_str() }));
-    fs::write(listing, json!({ "siblings": siblings.collect::<Value>() }).to_string()).expect("a listing");
+    fs::write(listing, json!({ "private": false, "siblings": siblings.collect::<Value>() }).to_string())
+        .expect("a listing");
     files
 }

@@ -74,6 +74,9 @@ enum Command {
         /// Only the tests of the tiers that the changes since this revision can affect, such as HEAD or origin/main.
         #[arg(long, value_name = "REV")]
         since: Option<String>,
+        /// Only this half of the second tier.
+        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
+        half: Option<u8>,
         #[command(flatten)]
         sequence: test::SequenceOptions,
     },
@@ -121,7 +124,9 @@ fn main() -> ExitCode {
         Command::Demo(options) => demo::demo(&options),
         Command::Build(options) => up::build(&options).map(|pomona| println!("Built {}", pomona.display())),
         Command::Dist { target, url } => dist::dist(target, url.as_deref()),
-        Command::Test { kind, since, sequence } => test::test(kind, since.as_deref(), &sequence, &mut report),
+        Command::Test { kind, since, half, sequence } => {
+            test::test(kind, since.as_deref(), half, &sequence, &mut report)
+        }
         Command::Verify(options) => mlx::ensure().and_then(|()| verify::verify(&options, &mut report)),
         Command::CheckDarwin => {
             mlx::ensure().and_then(|()| darwin::check(LintLevel::detect(&mut report)?, &mut report))

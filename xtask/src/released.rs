@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::commands::{CI, cargo, run};
 
 /// The commit of the last release; CHANGELOG.md has its version.
-const COMMIT: &str = "b1e4bf00";
+const COMMIT: &str = "4b2fb2be";
 
 /// Builds its `pomona`, once. Returns the folder.
 pub(crate) fn build() -> anyhow::Result<PathBuf> {

@@ -103,6 +103,7 @@ const KERNELS: &str = "package(pomona-engine) and test(/^layers::delta::|metal_s
 pub(crate) fn test(
     kind: Option<Kind>,
     since: Option<&str>,
+    half: Option<u8>,
     seeds: &SequenceOptions,
     report: &mut Report,
 ) -> anyhow::Result<()> {
@@ -115,13 +116,17 @@ pub(crate) fn test(
         since.is_none() || matches!(kind, None | Some(Kind::Slow | Kind::All)),
         "--since selects among the two tiers: give it alone, or with `slow` or `all`"
     );
+    anyhow::ensure!(
+        half.is_none() || kind == Some(Kind::Slow),
+        "--half divides the second tier: give it with `slow`"
+    );
     let selected = since.map_or(Ok(TestSelection::All), TestSelection::since)?;
     report.step("set-up", if kind.is_none() { mlx::ensure } else { mlx::ensure_for_packages })?;
 
     // The clients of the two scenarios are so many that the tests themselves have to be optimised.
     let profile = if matches!(kind, Some(Kind::Cluster | Kind::Crowd)) { RELEASE } else { CI };
     let mut build = || report.step("build", || Built::build(profile));
-    let usual = |tiers, selected| UsualTests { tiers, selected, is_full: kind == Some(Kind::Full) };
+    let usual = |tiers, selected| UsualTests { tiers, selected, half, is_full: kind == Some(Kind::Full) };
     let mut command = match kind {
         None => return usual(Tiers::First, &selected).run(report),
         Some(Kind::Slow) => return usual(Tiers::Second, &selected).run(report),

@@ -14,7 +14,7 @@ use crate::node_state::TOO_OLD;
 use crate::placement::LastCopy;
 use crate::readiness::{UnavailableModel, has_failed};
 use crate::shell_word;
-use crate::status::{BusiestCaller, NodeStatus, Status};
+use crate::status::{BusiestCaller, NodeStatus, Status, UnlistedModel};
 
 /// The remedy for a coordinator that has stopped writing.
 pub const MEND_DISK: &str = "free space on its disk, or repair the disk: it then goes on by itself";
@@ -258,6 +258,20 @@ pub fn last_copies(status: &Status) -> Vec<Item> {
         Item::new(severity, copy.to_string(), remedy)
     };
     status.last_copies.iter().map(item).collect()
+}
+
+pub(super) fn of_unlisted(unlisted: &UnlistedModel) -> Item {
+    let UnlistedModel { model, node, private_model } = unlisted;
+    Item::new(
+        Warn,
+        format!(
+            "{model} on {node} stays out of the catalogue, because that name leads to the private model {private_model}"
+        ),
+        format!(
+            "run `pomona rm {model}` there, and pull it with another --name. To let prompts for {model} reach rented \
+             Macs and clouds, an operator repeats the pull with --yes"
+        ),
+    )
 }
 
 /// The machines of another version than the coordinator that answered.

@@ -147,6 +147,15 @@ pub fn of_folder(node: &NodeStatus) -> Option<Item> {
     })
 }
 
+pub fn of_unsaved_keys(node: &NodeStatus) -> Option<Item> {
+    let (name, error) = (&node.name, node.keys_save_error.as_ref()?);
+    Some(Item::new(
+        Bad,
+        format!("{name} cannot save the API keys ({error}), so after a restart it may admit withdrawn ones"),
+        "repair or free its disk before you restart it. It then saves them by itself",
+    ))
+}
+
 pub fn of_selftest(node: &NodeStatus) -> Option<Item> {
     let (name, SelftestProblem { effect, found }) = (&node.name, node.selftest_problem.as_ref()?);
     let (severity, verdict) = match effect {

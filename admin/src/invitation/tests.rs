@@ -5,7 +5,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use super::*;
-use crate::tools::codex::profile_arguments;
+use crate::tools::codex::{folder_arguments, profile_arguments};
 
 const ORIGIN: &str = "https://desk.local:7711";
 const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
@@ -56,9 +56,31 @@ fn key_and_root_reach_only_the_command_behind_the_script() {
         format!("SSL_CERT_FILE={}", root.display()),
         "ANTHROPIC_API_KEY=sk-secret".to_owned(),
         "no_proxy=desk.local,".to_owned(),
+        "OPENAI_AGENTS_DISABLE_TRACING=1".to_owned(),
     ] {
         assert!(got.lines().any(|one| one == line), "{line}: {got}");
     }
+    let got = shell(&home, "OPENAI_AGENTS_DISABLE_TRACING=0 ~/pomona-team/run env");
+    assert!(got.contains("OPENAI_AGENTS_DISABLE_TRACING=0"), "{got}");
+}
+
+#[test]
+fn codex_has_the_users_settings_and_hooks_and_its_own_conversations() {
+    let (home, _) = pasted(ORIGIN, None);
+    let users = home.path().canonicalize().unwrap().join(".codex");
+    fs::create_dir_all(users.join("sessions")).unwrap();
+    let settings = format!("[hooks.state.\"{}/hooks.json:0\"]\ntrusted_hash = \"abc\"\n", users.display());
+    fs::write(users.join("config.toml"), &settings).unwrap();
+    fs::write(users.join("sessions/old"), "earlier").unwrap();
+
+    let got = shell(&home, "~/pomona-team/run codex");
+    assert!(got.contains(r#"/pomona-team/codex/hooks.json:0"={trusted_hash = "abc"}}>"#), "{got}");
+    let got = shell(
+        &home,
+        "cd pomona-team/codex; printf + >>sessions/old; ../run codex >/dev/null; cat sessions/old config.toml",
+    );
+    assert_eq!(got, format!("earlier+{settings}"));
+    assert_eq!(fs::read_to_string(users.join("sessions/old")).unwrap(), "earlier");
 }
 
 #[test]
@@ -68,7 +90,10 @@ fn agents_get_the_settings_of_launch_and_their_commands_keep_the_usual_roots() {
         let got = shell(&home, &format!("~/pomona-team/run bin/{} 'a b'", tool.program()));
         let mut launch = tool.default_invocation(&target(ORIGIN));
         if tool == Tool::Codex {
+            let folder = format!("{}/pomona-team/codex", home.path().display());
+            launch.arguments.extend(folder_arguments(&folder, "{}"));
             launch.arguments.extend(profile_arguments(&[]));
+            launch.variables.insert("CODEX_HOME", folder);
         }
         let arguments: Vec<_> = launch.arguments.iter().map(|argument| format!("<{argument}>\n")).collect();
         assert!(got.starts_with(&format!("{}<a b>\n", arguments.concat())), "{got}");

@@ -3,16 +3,13 @@
 use pomona_common::FALLBACK_MODEL_HEADER;
 use serde_json::{Value, json};
 
-use super::recipe::{Recipe, json_file};
-use super::{Invocation, NO_KEY, REASONING_EFFORT, Target, host_of, merge};
+use super::{Invocation, REASONING_EFFORT, Target, merge};
 
 /// Claude Code drops a stream after ten minutes of pings, and a cold prefill can take longer.
 const STREAM_IDLE_TIMEOUT_MS: u32 = 3_600_000;
 /// Makes Claude Code ignore the address, keys and models in files of settings, managed ones included.
 const MANAGED_BY_HOST: &str = "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST";
 const KEY_VARIABLE: &str = "ANTHROPIC_AUTH_TOKEN";
-/// No file of settings can clear this variable.
-const SOCKET_VARIABLE: &str = "ANTHROPIC_UNIX_SOCKET";
 /// Only its last occurrence counts.
 pub const SETTINGS_FLAG: &str = "--settings";
 /// Names the folder with Claude Code's settings and conversations.
@@ -23,7 +20,8 @@ pub const LOGINS_VARIABLE: &str = "CLAUDE_SECURESTORAGE_CONFIG_DIR";
 pub const PLUGINS_VARIABLE: &str = "CLAUDE_CODE_PLUGIN_CACHE_DIR";
 /// Defines the shell function `claude_folder FOLDER ARGUMENTS`, which `launch` and invitations share.
 pub const FOLDER_SCRIPT: &str = include_str!("claude_folder.sh");
-const RECIPE_FILE: &str = "~/.claude/pomona.json";
+/// Room for the list of skills. Claude Code's own take 6,600 characters, and a user's lose their descriptions first.
+const SKILL_LIST_CHARS: u32 = 20_000;
 
 /// Claude Code asks for these by task; each would otherwise name one of Anthropic's models.
 const MODELS: [&str; 7] = [
@@ -39,7 +37,7 @@ const MODELS: [&str; 7] = [
 /// switches with those of the installed program.
 const UNSET: &[&str] = &[
     "ANTHROPIC_API_KEY",
-    SOCKET_VARIABLE,
+    "ANTHROPIC_UNIX_SOCKET",
     "CLAUDE_CODE_OAUTH_TOKEN",
     "CLAUDE_CODE_USE_ANTHROPIC_AWS",
     "CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD",
@@ -102,13 +100,8 @@ pub fn with_users_settings(target: &Target, mut users: Value, folder: &str) -> V
     merged
 }
 
-/// The lines that define `claude_folder`.
-pub(crate) fn folder_function() -> impl Iterator<Item = String> {
-    FOLDER_SCRIPT.lines().filter(|line| !line.trim_start().starts_with('#')).map(str::to_owned)
-}
-
 /// The lines that give Claude Code a folder of its own, in a script that exports its variables.
-pub(crate) fn folder_lines(folder: &str) -> [String; 3] {
+pub(super) fn folder_lines(folder: &str) -> [String; 3] {
     [
         format!("claude_folder {folder} \"$@\" || exit"),
         format!("{PLUGINS_VARIABLE}=${{{PLUGINS_VARIABLE}:-${{{FOLDER_VARIABLE}:-$HOME/.claude}}/plugins}}"),
@@ -130,24 +123,6 @@ pub(super) fn second_settings_lines(target: &Target) -> Vec<String> {
     ]
 }
 
-/// An empty value in this file overrides the shell and the user's other files.
-pub(super) fn recipe(target: &Target) -> Recipe {
-    let mut settings = settings(target);
-    let cleared = UNSET.iter().map(|name| (*name, String::new()));
-    let proxy_exceptions = ["NO_PROXY", "no_proxy"].map(|name| (name, host_of(&target.origin).to_owned()));
-    let key = [(KEY_VARIABLE, NO_KEY.to_owned())];
-    for (name, value) in variables(target).into_iter().chain(key).chain(proxy_exceptions).chain(cleared) {
-        settings["env"][name] = value.into();
-    }
-    settings["apiKeyHelper"] = "".into();
-
-    Recipe {
-        file: RECIPE_FILE,
-        content: json_file(&settings),
-        command: format!("env -u {SOCKET_VARIABLE} claude --settings {RECIPE_FILE}"),
-    }
-}
-
 fn variables(target: &Target) -> Vec<(&'static str, String)> {
     let mut variables = vec![("ANTHROPIC_BASE_URL", target.origin.clone())];
     variables.extend(MODELS.map(|name| (name, target.model.clone())));
@@ -161,6 +136,12 @@ fn variables(target: &Target) -> Vec<(&'static str, String)> {
         ("CLAUDE_CODE_DISABLE_AGENT_VIEW", "1".to_owned()),
     ]);
     variables
+}
+
+/// Claude Code counts three characters a token, and drops all these settings for a share of 0 or above 1.
+fn skill_list_share(context: u32) -> f64 {
+    let percent = (100 * SKILL_LIST_CHARS / 3).div_ceil(context.max(1));
+    f64::from(percent.min(100)) / 100.0
 }
 
 /// The settings that have to override the user's settings.json, which variables do not.
@@ -184,6 +165,7 @@ fn settings(target: &Target) -> Value {
             "ENABLE_BETA_TRACING_DETAILED": "0",
         },
         "effortLevel": REASONING_EFFORT,
+        "skillListingBudgetFraction": skill_list_share(target.context),
         "permissions": {
             // Auto mode has the model judge each command in a prompt of 31,000 tokens, and waits 60 s for that.
             "disableAutoMode": "disable",

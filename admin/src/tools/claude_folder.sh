@@ -8,10 +8,12 @@ claude_folder() (
   # What a launched Claude Code adds to these folders and files has to be the user's too.
   mkdir -p "$own" "$users/agents" "$users/commands" "$users/plugins" "$users/skills"
   users=$(cd "$users" && pwd)
+  # Through a link, plan mode would need permission for each plan, and a plain `claude` could read the tasks.
+  for link in "$own/plans" "$own/tasks"; do [ ! -L "$link" ] || rm -f "$link"; done
   state=${CLAUDE_CONFIG_DIR:+$users}
   for file in "$users"/* "$users"/.[!.]* "$users/settings.json" "$users/CLAUDE.md" "${state:-$HOME}/.claude.json"; do
     link=$own/${file##*/}
-    case ${file##*/} in projects | history.jsonl | sessions | '.[!.]*') continue ;; esac
+    case ${file##*/} in projects | history.jsonl | sessions | plans | tasks | '.[!.]*') continue ;; esac
     if [ -L "$link" ] || [ ! -e "$link" ]; then [ "$(readlink "$link")" = "$file" ] || ln -sfn "$file" "$link"; fi
   done
   # Earlier conversations are copied, since a link would put their next turns into the user's files. With -c, macOS

@@ -9,9 +9,13 @@ use crate::shell_word;
 
 /// Not `pomona`: Codex would merge the provider with one of that name in config.toml, and send its key.
 const LAUNCH_PROVIDER: &str = "pomona-launch";
-/// The recipe's provider, and its profile.
-const RECIPE_NAME: &str = "pomona";
-const RECIPE_FILE: &str = "~/.codex/pomona.config.toml";
+const RECIPE_PROVIDER: &str = "pomona";
+const RECIPE_FILE: &str = "~/.codex-pomona/config.toml";
+/// Names the folder with Codex's settings and conversations. In a shared one, a plain Codex offers to continue a launched
+/// conversation with the user's usual provider.
+pub const FOLDER_VARIABLE: &str = "CODEX_HOME";
+/// Defines the shell function `codex_folder FOLDER`, which `launch` and invitations share.
+pub const FOLDER_SCRIPT: &str = include_str!("codex_folder.sh");
 
 /// Arguments beside which a launch names no profile, as patterns of the shell: a profile of the user's, and the commands
 /// that open no session on the terminal. Most of those refuse a profile.
@@ -64,6 +68,20 @@ pub(super) fn profile_lines() -> Vec<String> {
     ]
 }
 
+/// The arguments for Codex in its own folder. A user's `sqlite_home` would lead back to the user's conversations.
+pub fn folder_arguments(folder: &str, hook_state: &str) -> [String; 4] {
+    ["-c".to_owned(), format!("sqlite_home={folder}"), "-c".to_owned(), format!("hooks.state={hook_state}")]
+}
+
+/// The lines that give Codex a folder of its own, in a script that exports its variables.
+pub(super) fn folder_lines(folder: &str) -> Vec<String> {
+    let [_, home, _, hooks] = folder_arguments(&format!("${FOLDER_VARIABLE}"), "$hooks");
+    vec![
+        format!("hooks=$(codex_folder {folder}) || exit"),
+        format!("{FOLDER_VARIABLE}={folder}; set -- -c \"{home}\" -c \"{hooks}\" \"$@\"; unset hooks"),
+    ]
+}
+
 /// The contents of a catalogue file with the target's model.
 pub fn catalogue(target: &Target) -> String {
     let entry = pomona_common::codex::catalogue_entry(&target.model, target.context, target.has_vision);
@@ -76,17 +94,21 @@ pub fn catalogue_arguments(file: &str) -> [String; 2] {
 }
 
 pub(super) fn recipe(target: &Target) -> Recipe {
-    let settings = settings(target, RECIPE_NAME).into_iter().map(|(key, value)| format!("{key} = {value}"));
+    let settings =
+        settings(target, RECIPE_PROVIDER).into_iter().map(|(key, value)| format!("{key} = {value}"));
     let provider = provider(target, &format!("x-api-key = {}, ", json!(NO_KEY)));
     let provider = provider.iter().map(|(key, value)| format!("{key} = {value}"));
-    let lines = settings.chain([format!("\n[model_providers.{RECIPE_NAME}]")]).chain(provider);
+    let lines = settings.chain([format!("\n[model_providers.{RECIPE_PROVIDER}]")]).chain(provider);
 
-    // A project's settings outrank the profile's model. Without its file, `--profile` alone would use the user's cloud.
+    // A project's settings outrank the file's model. Without the file, Codex would use OpenAI.
+    let folder = RECIPE_FILE.trim_end_matches("/config.toml");
     let (prefix, model) = (proxy_prefix(target), shell_word(&target.model));
     Recipe {
         file: RECIPE_FILE,
         content: lines.collect::<Vec<_>>().join("\n"),
-        command: format!("{prefix} codex --profile {RECIPE_NAME} -c model_provider={RECIPE_NAME} -m {model}"),
+        command: format!(
+            "{prefix} {FOLDER_VARIABLE}={folder} codex -c model_provider={RECIPE_PROVIDER} -m {model}"
+        ),
     }
 }
 

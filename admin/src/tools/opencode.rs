@@ -6,6 +6,11 @@ use super::recipe::{Recipe, json_file, proxy_prefix};
 use super::{API_KEY_VARIABLE, NO_KEY, REASONING_EFFORT, Target, merge};
 
 pub const SETTINGS_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
+/// Gives OpenCode a database of its own. In a shared one, a plain `opencode --continue` would send a conversation to the
+/// user's usual provider.
+pub(super) const DATABASE: (&str, &str) = ("OPENCODE_DB", "pomona.db");
+/// Defines the shell function `opencode_database PROGRAM`, which `launch` and invitations share.
+pub const DATABASE_SCRIPT: &str = include_str!("opencode_database.sh");
 /// Would upload every conversation.
 pub(super) const UNSET: &[&str] = &["OPENCODE_AUTO_SHARE"];
 const PROVIDER: &str = "pomona";
@@ -26,7 +31,7 @@ pub(super) fn settings(target: &Target, own: Map<String, Value>) -> String {
 
 pub(super) fn recipe(target: &Target) -> Recipe {
     // An empty variable, as after a failed `cat`, would leave the user's cloud in force.
-    let prefix = proxy_prefix(target);
+    let prefix = format!("{} {}={}", proxy_prefix(target), DATABASE.0, DATABASE.1);
     Recipe {
         file: RECIPE_FILE,
         content: json_file(&merged(target, NO_KEY, Map::new())),

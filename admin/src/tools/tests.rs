@@ -155,13 +155,20 @@ fn managed_settings_of_opencode_that_outrank_ours_are_named() {
 }
 
 #[test]
-fn the_recipe_of_claude_clears_all_that_a_launch_unsets() {
-    let recipe: Value = serde_json::from_str(&Tool::Claude.recipe(&target()).content).unwrap();
-    let launch = Tool::Claude.default_invocation(&target());
-    assert!(launch.unset.contains(&"CLAUDE_CODE_USE_MANTLE"));
-    for name in launch.unset {
-        assert_eq!(recipe["env"][name], "", "{name}");
+fn the_list_of_skills_has_room_in_every_context_unless_the_user_sets_it() {
+    let share = |context, users| {
+        claude::with_users_settings(&Target { context, ..target() }, users, "/")["skillListingBudgetFraction"]
+            .as_f64()
+            .unwrap()
+    };
+    for context in [0, 2048, 32_768, 131_072, 262_144, u32::MAX] {
+        let share = share(context, json!({}));
+        assert!(
+            share == 1.0 || (share < 1.0 && 3.0 * share * f64::from(context) >= 20_000.0),
+            "{context}: {share}"
+        );
     }
+    assert_eq!(share(131_072, json!({ "skillListingBudgetFraction": 0.02 })), 0.02);
 }
 
 #[test]
@@ -173,7 +180,7 @@ fn no_agent_stores_what_its_next_start_would_send_to_a_cloud() {
         (Tool::Codex, "memories.generate_memories"),
     ] {
         assert!(invocation(tool, &[]).unwrap().shell_line().contains(setting), "{setting}");
-        assert!(tool.recipe(&target()).content.contains(setting), "{setting}");
+        assert!(tool.recipe(&target()).is_none_or(|recipe| recipe.content.contains(setting)), "{setting}");
     }
 
     let codex = invocation(Tool::Codex, &[]).unwrap().arguments;

@@ -74,7 +74,7 @@ pub(crate) struct BatchRun {
     /// The model for --prompt; by default the one that `pomona launch` would choose.
     #[arg(long, short)]
     pub(crate) model: Option<String>,
-    /// Longest answer, in tokens. Without it, an answer that reaches 4096 is reported as an error.
+    /// Longest answer, in tokens; `answer_cut` marks those that it cuts. Without it, an answer that reaches 4096 is reported as an error.
     #[arg(long, requires = "prompt", value_parser = value_parser!(u32).range(1..))]
     pub(crate) max_tokens: Option<u32>,
     /// Sampling temperature; 0 is deterministic. The model's own by default.

@@ -1,4 +1,5 @@
-//! A client of `/v1`, usually this machine's. It sends the API key of the environment, if there is one.
+//! A client of `/v1`, usually this machine's. It sends the API key of the environment, or else proves to
+//! this machine's coordinator that it runs as the owner of the state folder.
 
 pub(crate) mod batches;
 mod connections;
@@ -300,10 +301,18 @@ impl Endpoint {
     }
 
     fn with_key<B>(&self, request: RequestBuilder<B>) -> RequestBuilder<B> {
-        match &self.key {
+        let own_key = self.key.clone().filter(|key| key.starts_with(pomona_api::KEY_PREFIX));
+        match own_key.or_else(|| self.owners_key()).or_else(|| self.key.clone()) {
             Some(key) => request.header("authorization", format!("Bearer {key}")),
             None => request,
         }
+    }
+
+    /// The state folder's secret, if this machine's running coordinator serves the endpoint. Any account's program
+    /// could hold the port of a stopped one.
+    pub(crate) fn owners_key(&self) -> Option<String> {
+        let is_own = !self.is_remote && !self.is_node() && Machine::of(&self.config).runs(Part::Coordinator);
+        is_own.then(|| pomona_api::owner_secret(&self.config.state).ok()).flatten()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use pomona_admin::attention::cluster::{MEND_DISK, keeping_quorum};
 use pomona_admin::batches::BatchData;
 use pomona_admin::coordinators::{CoordinatorStatus, LIST, REMOVE, Retirement};
@@ -18,6 +18,7 @@ use pomona_link::coordinator_credentials::RemovalState;
 use crate::arguments::CoordinatorCommand;
 use crate::client::admin::{self, user};
 use crate::cluster::{handover, job_losses, membership, usage_copy};
+use crate::host::installation::or_absent;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
@@ -157,9 +158,9 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
     if !yes {
         require_yes(question)?;
     }
-    let lost = pomona_coordinator::recover(config, &user(config))?;
+    let recovery = pomona_coordinator::recover(config, &user(config))?;
     pomona_node::forget_removals(&config.state_folder())?;
-    let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
+    let lost: Vec<String> = recovery.lost.iter().map(ToString::to_string).collect();
     tables::say(&if lost.is_empty() {
         "This coordinator was the only one already. Start it again.".to_owned()
     } else {
@@ -168,6 +169,16 @@ fn recover(config: &Config, yes: bool) -> anyhow::Result<()> {
             lost.join(", ")
         )
     });
+    if !recovery.ended_graces.is_empty() {
+        let keys = recovery.ended_graces.join(", ");
+        tables::say(&format!("The old secrets of these rotated keys no longer work: {keys}."));
+    }
+    if !recovery.ended_grants.is_empty() {
+        tables::say(&format!(
+            "The backup's operators have lost their grants. After the start, give back those that should hold:\n  {}",
+            recovery.ended_grants.join("\n  ")
+        ));
+    }
     if !lost.is_empty() && config.coordinator_http.ip().is_loopback() {
         tables::inform(OPEN_ENDPOINT);
     }
@@ -271,6 +282,12 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
 /// Marks this machine's coordinator, so that the next start makes a plain node of the machine.
 fn retire(config: &Config, number: u64) -> anyhow::Result<()> {
     coordinator_credentials::mark_removed(&pomona_coordinator::authority_folder(config))?;
+    // That start may never come. A coordinator that has lost its state may have the last copy of these files.
+    let state = config.state_folder();
+    if !pomona_coordinator::is_still_lost(&state) {
+        or_absent(std::fs::remove_dir_all(state.coordinator_blobs()))
+            .context("cannot delete batch jobs' files: the next start tries again")?;
+    }
     let is_service = service::is_installed(config, Part::Coordinator);
     let start = if is_service { "pomona up --service" } else { "pomona up" };
     tables::say(&format!(

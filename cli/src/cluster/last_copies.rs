@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use pomona_admin::losses::{LossKind, NameChange};
 use pomona_admin::placement::{self as api, LastCopy, NodeHoldings};
 use pomona_admin::shell_word;
 use pomona_cluster_config::Config;
@@ -11,6 +12,8 @@ use pomona_common::{MachineRole, ModelName};
 use pomona_decide::planner::copy_duration_s;
 
 use crate::client::admin;
+use crate::models::losses;
+use crate::terminal::format::printable;
 use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
@@ -38,9 +41,7 @@ pub(crate) fn confirm_loss(
     if !holdings.connected {
         tables::inform(&format!("{name} is not connected: it may store the last copy of further models."));
     }
-    for copy in &holdings.last_copies {
-        tables::inform(&format!("Would be lost: {copy}."));
-    }
+    name_losses(config, &holdings, "Would be lost");
     if ask && holdings.connected && !holdings.last_copies.is_empty() {
         tables::inform(&format!(
             "`pomona node drain {} --wait` copies last copies to other nodes first.",
@@ -51,6 +52,23 @@ pub(crate) fn confirm_loss(
         require_yes(question)?;
     }
     Ok(holdings.last_copies)
+}
+
+/// Prints a node's last copies after `verdict`, and then the aliases, keys and jobs that would lose them.
+pub(crate) fn name_losses(config: &Config, holdings: &NodeHoldings, verdict: &str) {
+    for copy in &holdings.last_copies {
+        tables::inform(&format!("{verdict}: {copy}."));
+    }
+    if holdings.last_copies.is_empty() {
+        return;
+    }
+    match losses::list(config, &NameChange::RemoveNode { node: holdings.node.to_string() }) {
+        Some(lost) => {
+            let further = lost.iter().filter(|loss| loss.kind != LossKind::Copies);
+            further.for_each(|loss| tables::inform(&printable(&loss.text)));
+        }
+        None => tables::inform("The cluster did not say which aliases, keys and jobs would lose a model."),
+    }
 }
 
 /// What a wait for a drain does about a last copy that no other node can take.

@@ -59,7 +59,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
             }
             let memory = memory(server.port);
             fits(&memory, *force)?;
-            confirm_name(config, &server.name, Consent::of(*yes, json))?;
+            let accepted = confirm_name(config, &server.name, Consent::of(*yes, json))?;
             let adopted = Adopted {
                 url: server.url,
                 model: server.model,
@@ -73,6 +73,7 @@ pub(crate) fn run(config: &Config, command: &EngineCommand, json: bool) -> anyho
                 shared_context: Some(limits.shared_context),
             };
             let mut record = adopt(&node, &adopted, &server.name)?;
+            accepted.apply(config, &adopted.record(server.name.clone()))?;
             if json {
                 record["context_from"] = limits.context_from.into();
                 tables::print_json(&record);

@@ -17,7 +17,7 @@ mod tests;
 mod wait;
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -35,6 +35,7 @@ use pomona_report::prices::PriceList;
 use pomona_report::sheet::SheetError;
 use serde_json::json;
 
+use self::layout::CUT_MARK;
 use crate::arguments::{BatchCommand, BatchOutput, BatchRun};
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::batches::BatchClient;
@@ -42,6 +43,7 @@ use crate::host::runtime;
 use crate::measure::documents::write_new;
 use crate::measure::report;
 use crate::terminal::format::counted;
+use crate::terminal::inert;
 use crate::terminal::progress::Progress;
 use crate::terminal::tables;
 use answers::{ResultFile, Results, Written};
@@ -138,7 +140,7 @@ fn deliver_unchanged(options: &BatchRun, json: bool) -> anyhow::Result<ExitCode>
     ));
     let mut answers = File::open(&options.file)?;
     match options.output.out.as_deref() {
-        Some(out) if out == Path::new("-") => drop(std::io::copy(&mut answers, &mut std::io::stdout())?),
+        Some(out) if out == Path::new("-") => inert::print_file(answers)?,
         out => {
             if let Some(out) = out {
                 write_new(out, |file| Ok(std::io::copy(&mut answers, file).map(drop)?))?;
@@ -393,9 +395,12 @@ impl<'a> Delivery<'a> {
             None => results.write_lines(order, out),
         };
         if path == Path::new("-") {
-            let mut out = BufWriter::new(io::stdout().lock());
-            let written = merge(&mut out)?;
-            return Ok(out.flush().map(|()| written)?);
+            let mut answers = BufWriter::new(tempfile::tempfile()?);
+            let written = merge(&mut answers)?;
+            let mut answers = answers.into_inner()?;
+            answers.rewind()?;
+            inert::print_file(answers)?;
+            return Ok(written);
         }
         let _uninterrupted = self.farewell.lock();
         write_new(path, merge)
@@ -431,7 +436,10 @@ fn summary(status: &str, written: &Written, path: &Path) -> String {
         lines.push(format!("errors    {}, first {}", counted(written.errors, "row"), printable(first)));
     }
     if written.cut > 0 {
-        lines.push(format!("cut       {} at --max-tokens", counted(written.cut, "answer")));
+        lines.push(format!(
+            "cut       {} at --max-tokens, marked in {CUT_MARK}",
+            counted(written.cut, "answer")
+        ));
     }
     if written.empty > 0 {
         lines.push(format!(

@@ -116,7 +116,7 @@ pub(crate) fn chat(config: &Config, chat: &Chat) -> anyhow::Result<()> {
     converse(config, &endpoint, model, &chat.options, image_urls)
 }
 
-/// Pulls a model unless the cluster has it, and chats with it. Piped input goes before the message.
+/// Pulls a model unless the cluster has it, and chats with it.
 pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Result<()> {
     // Before a download, which may take an hour.
     let image_urls = images::data_urls(&run.options.images)?;
@@ -128,12 +128,7 @@ pub(crate) fn run(config: &Config, run: &Run, progress: &Progress) -> anyhow::Re
     if let Some(entry) = &model.entry {
         check_chat(&entry.id, entry.task)?;
     }
-
-    let mut options = run.options.clone();
-    if !options.message.is_empty() && !options.stdin {
-        options.message = vec![piped::before(options.message.join(" "))?];
-    }
-    converse(config, &endpoint, model, &options, image_urls)
+    converse(config, &endpoint, model, &run.options, image_urls)
 }
 
 /// Returns a model that the endpoint serves.
@@ -181,7 +176,7 @@ fn converse(
     let message = match options.message.join(" ") {
         message if options.stdin => piped::whole(std::io::stdin(), message)?,
         _ if options.message.is_empty() => return conversation::run(config, endpoint, request, image_urls),
-        message => message,
+        message => piped::before(message)?,
     };
     request.ask(message, image_urls);
     answer::stream(config, endpoint, &request, None).map(drop)

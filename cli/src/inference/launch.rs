@@ -56,19 +56,30 @@ pub(crate) fn run(config: &Config, options: &Launch, json: bool) -> anyhow::Resu
         }
     }
 
+    if endpoint.owners_key().is_some() {
+        let file = std::path::absolute(config.state_folder().owner_secret())?;
+        invocation.key_file = Some(file.to_string_lossy().into_owned());
+    }
+
     let mut arguments = options.arguments.clone();
     match (tool, &program) {
         (Tool::Codex, Some(_)) => local_settings::prepare_codex(config, &target, &mut invocation)?,
         (Tool::OpenCode, Some(program)) => {
+            local_settings::separate_opencode(program)?;
             local_settings::prepare_opencode(command(program, &invocation), &mut invocation)?;
         }
         (Tool::Claude, _) => {
             local_settings::separate_claude(config, &arguments, &mut invocation)?;
             local_settings::prepare_claude(config, &target, &mut arguments, &mut invocation)?
         }
-        (_, None) => {}
+        // The printed line would begin an empty database.
+        (Tool::OpenCode, None) => {
+            find_program(tool).ok().map_or(Ok(()), |program| local_settings::separate_opencode(&program))?;
+        }
+        (Tool::Codex, None) => {}
     }
     if tool == Tool::Codex {
+        local_settings::separate_codex(config, &mut invocation)?;
         invocation.arguments.extend(codex::profile_arguments(&arguments));
     }
     invocation.arguments.extend(arguments);
@@ -111,6 +122,7 @@ fn announce(options: &Launch, target: &Target, endpoint: &Endpoint) {
 /// The program with the invocation's variables and Pomona's key.
 fn command(program: &Path, invocation: &Invocation) -> Command {
     let key = std::env::var(API_KEY_VARIABLE).ok().filter(|key| !key.is_empty());
+    let key = key.or_else(|| std::fs::read_to_string(invocation.key_file.as_ref()?).ok());
     let mut command = Command::new(program);
     command.envs(&invocation.variables).env(invocation.key_variable, key.as_deref().unwrap_or(NO_KEY));
     for name in invocation.unset {

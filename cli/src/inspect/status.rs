@@ -6,7 +6,9 @@ mod view;
 use pomona_admin::attention::cluster::{
     MEND_DISK, busiest_caller, full_ledger, own_removal, removed_but_running,
 };
-use pomona_admin::attention::machines::{of_folder, of_gates, of_gpu, of_selftest, of_state};
+use pomona_admin::attention::machines::{
+    of_folder, of_gates, of_gpu, of_selftest, of_state, of_unsaved_keys,
+};
 use pomona_admin::attention::replicas::{QUIET_BEHIND_S, nodes_ahead, own_duplicate};
 use pomona_admin::attention::{Item, Topic, clocks};
 use pomona_admin::node_state::{DECLINES, NodeState};
@@ -98,6 +100,7 @@ fn away_summary(status: &Status, why: &str) -> Vec<String> {
     lines.extend(dormant_lines(status));
     lines.extend(status.nodes.iter().filter_map(of_folder).map(|item| warning(&item)));
     lines.extend(status.nodes.iter().filter_map(of_selftest).map(|item| warning(&item)));
+    lines.extend(status.nodes.iter().filter_map(of_unsaved_keys).map(|item| warning(&item)));
     let elsewhere: Vec<_> = status.unavailable.iter().map(|model| model.model.as_str()).collect();
     if !elsewhere.is_empty() {
         lines.push(format!("elsewhere {} (unreachable)", elsewhere.join(", ")));
@@ -429,7 +432,14 @@ pub(crate) mod fixtures {
             context,
             created_s: 0,
         };
-        ModelStatus { record, task: None, trained_context: None, usable_context: None, fingerprint: None }
+        ModelStatus {
+            record,
+            task: None,
+            trained_context: None,
+            usable_context: None,
+            fingerprint: None,
+            is_public: true,
+        }
     }
 }
 

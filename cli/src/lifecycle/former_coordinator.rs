@@ -10,6 +10,7 @@ use pomona_coordinator::CoordinatorError;
 use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{GivenAddresses, coordinator_credentials};
 
+use crate::host::installation::or_absent;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::runtime;
@@ -55,10 +56,9 @@ pub(crate) fn confirm_removal_of_lost(config: &Config, addresses: &[SocketAddr])
 
 fn convert(config: &Config) -> anyhow::Result<()> {
     let own = config.state_folder();
-    let (_, state) = match pomona_coordinator::stored_state(config) {
-        Err(CoordinatorError::Lost(_)) => Default::default(),
-        stored => stored?,
-    };
+    let stored = pomona_coordinator::stored_state(config);
+    let is_lost = matches!(stored, Err(CoordinatorError::Lost(_))) || pomona_coordinator::is_still_lost(&own);
+    let (_, state) = if is_lost { stored.unwrap_or_default() } else { stored? };
     let mut addresses = coordinator_credentials::read_coordinators(&own.authority())?;
     for (_, address) in state.coordinator_addresses() {
         if !addresses.contains(&address) {
@@ -69,6 +69,10 @@ fn convert(config: &Config) -> anyhow::Result<()> {
     let given_addresses = given.read()?;
     pomona_node::issue_own_membership(config, addresses)?;
 
+    // A lost coordinator may have the last copy, and could not hand it over.
+    if !is_lost {
+        or_absent(fs::remove_dir_all(own.coordinator_blobs()))?;
+    }
     let aside = own.former_coordinator(pomona_clocks::wall_s());
     fs::create_dir_all(&aside)?;
     let former = StateFolder::new(&aside);
@@ -82,10 +86,12 @@ fn convert(config: &Config) -> anyhow::Result<()> {
             durable::rename(&folder, &place)?;
         }
     }
+    super::job_files::exclude_from_backups(&own);
     given.write(&given_addresses)?;
     fs::remove_file(former.authority_key())?;
+    let kept = if is_lost { "logs and batch jobs' files" } else { "logs" };
     tables::inform(&format!(
-        "This machine's coordinator was removed, so it is a plain node now. The coordinator's logs and data are in {}.",
+        "This machine's coordinator was removed, so it is a plain node now. The coordinator's {kept} are in {}.",
         aside.display()
     ));
     Ok(())

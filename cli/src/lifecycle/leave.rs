@@ -14,7 +14,7 @@ use crate::arguments::Leave;
 use crate::client::admin::{call, own_status};
 use crate::cluster::departure::Departure;
 use crate::cluster::job_losses;
-use crate::cluster::last_copies::{IfBlocked, holdings, wait_until_empty};
+use crate::cluster::last_copies::{IfBlocked, holdings, name_losses, wait_until_empty};
 use crate::cluster::node_commands::drain;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
@@ -152,9 +152,7 @@ fn empty(config: &Config, node: &str, options: &Leave) -> anyhow::Result<()> {
         require_no_owner_in_the_way(&held)?;
     }
 
-    for copy in &held.last_copies {
-        tables::inform(&format!("The cluster loses: {copy}."));
-    }
+    name_losses(config, &held, "The cluster loses");
     if !options.yes && !confirmed("Leave anyway? [y/N] ")? {
         bail!(
             "this machine has not left, and stays drained: `pomona node uncordon {}` ends that",

@@ -109,7 +109,7 @@ fn explain(error: anyhow::Error, file: &Path, config: &Config) -> anyhow::Error 
 fn report_restored(config: &Config, config_file: Option<&Path>, manifest: &Manifest) {
     tables::say(&format!(
         "Coordinator {} of cluster {} is restored. Start it as before: `pomona up`, or `pomona coordinator`.\n\
-         It votes and leads once it has caught up with the other coordinators. If they are all lost, first run `pomona coordinator recover`.\n\
+         It votes and leads once it has caught up with the other coordinators. If they are all lost, or it was the only one, first run `pomona coordinator recover`.\n\
          Models and batch data are not in a backup.",
         manifest.coordinator, manifest.cluster
     ));
@@ -228,6 +228,7 @@ fn move_into_place(unpacked: &Path, state: &Path) -> io::Result<()> {
     if !has_run.exists() {
         fs::write(has_run, "")?;
     }
+    fs::write(unpacked.join(names.from_backup_marker()), "")?;
     // Syncs come before and after the renames only, so that a power cut hardly ever falls between two of them.
     durable::sync_tree(unpacked)?;
     for name in node_files(&names).into_iter().filter(|name| unpacked.join(name).exists()) {

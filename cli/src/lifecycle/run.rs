@@ -99,6 +99,7 @@ async fn run_parts(
     {
         former_coordinator::become_node(config)?;
     }
+    super::job_files::exclude_from_backups(&config.state_folder());
     let is_up = parts == Parts::Both;
     let parts = if is_up && is_plain_node(config) { Parts::Node } else { parts };
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -148,6 +149,7 @@ async fn run_parts(
 
         tracing::info!("this machine has joined anew: restarting its node");
         shut_down(None, node.take()).await;
+        super::job_files::exclude_from_backups(&config.state_folder());
         match store_node::replace(config, authority.clone()).await {
             Ok(started) => node = Some(started),
             Err(error) => break Err(error.into()),

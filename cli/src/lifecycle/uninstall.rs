@@ -10,8 +10,8 @@ use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::process;
 use crate::host::service::control::{self, Installed};
-use crate::lifecycle::leave;
 use crate::lifecycle::update::saved_state;
+use crate::lifecycle::{job_files, leave};
 use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 
@@ -83,7 +83,7 @@ fn delete_private_data(config: &Config) -> anyhow::Result<()> {
     if config.state_folder().node().exists() {
         pomona_node::disk_cache::clear(config).with_context(failed)?;
     }
-    or_absent(std::fs::remove_dir_all(config.state_folder().blobs())).with_context(failed)?;
+    job_files::delete(&config.state_folder()).with_context(failed)?;
     or_absent(std::fs::remove_dir_all(config.state_folder().agents())).with_context(failed)?;
     saved_state::discard(state).with_context(failed)
 }

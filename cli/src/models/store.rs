@@ -108,9 +108,9 @@ impl Source {
         progress: &Progress,
     ) -> anyhow::Result<ModelRecord> {
         let mut puller = puller(config)?;
-        if !self.is_revision_of(&puller, name) {
-            puller.confirm_replacement = Some(taken_name::confirm_replacement(config, consent, progress));
-        }
+        let is_revision = self.is_revision_of(&puller, name);
+        puller.confirm_replacement =
+            Some(taken_name::confirm_replacement(config, is_revision, consent, progress));
         if let Some(text) = &arguments.adapter {
             if puller.served.get(name).is_some_and(|served| !served.digests.has_adapter()) {
                 adapter::check_replacement(config, name)?;
@@ -121,6 +121,7 @@ impl Source {
             Self::Local(model) => {
                 let record = puller.import_located(name, model, &mut shown_in(progress.bytes()))?;
                 warnings::of_local_size(config, &record, &model.path);
+                warnings::of_modelfile(model);
                 record
             }
             Self::Wheel(wheel) => {
@@ -207,13 +208,15 @@ pub(crate) fn store(
         refuse_misspelling(config, text)?;
     }
     let name = source.name(text, name)?;
-    taken_name::confirm_name(config, &name, consent)?;
-    match source.store(config, &name, (arguments, consent), progress) {
+    let accepted = taken_name::confirm_name(config, &name, consent)?;
+    let record = match source.store(config, &name, (arguments, consent), progress) {
         Err(error) if is_bare && matches!(error.downcast_ref(), Some(PullError::NoSuchModel(_))) => {
             bail!("`{text}` was not found, and names on the hub are OWNER/MODEL: {}", tips::ollama_tip(text))
         }
-        stored => stored,
-    }
+        stored => stored?,
+    };
+    accepted.apply(config, &record)?;
+    Ok(record)
 }
 
 /// Few models of the hub have no owner, so a bare name that is close to a known model most likely means that one.

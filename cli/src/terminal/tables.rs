@@ -7,7 +7,7 @@ use comfy_table::{Table, presets};
 use pomona_common::ERROR_PREFIX;
 use serde::Serialize;
 
-use super::narrow_table;
+use super::{inert, narrow_table};
 
 /// Prints an error with its causes.
 pub(crate) fn complain(error: &anyhow::Error) {
@@ -16,7 +16,7 @@ pub(crate) fn complain(error: &anyhow::Error) {
 
 /// Prints a line of progress, apart from the result.
 pub(crate) fn inform(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = writeln!(std::io::stderr(), "{}", inert::for_stream(&std::io::stderr(), text));
 }
 
 /// Whether something could not be printed.
@@ -44,7 +44,7 @@ pub(crate) fn say(text: &str) {
 /// Prints a text at once; false if the output is closed or broken. A closed pipe is no error: `head` closes it after
 /// the lines that it shows.
 pub(crate) fn put(text: &str) -> bool {
-    let written = write!(std::io::stdout(), "{text}");
+    let written = write!(std::io::stdout(), "{}", inert::for_stream(&std::io::stdout(), text));
     let Err(error) = written.and_then(|()| std::io::stdout().flush()) else {
         return true;
     };

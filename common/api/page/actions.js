@@ -3,9 +3,10 @@
 import { may } from "./access.js";
 import { admin } from "./api.js";
 import { h } from "./dom.js";
-import { count, duration, number, size } from "./format.js";
+import { count, duration, number } from "./format.js";
 import { report } from "./state.js";
 import { clusterStatus } from "./status.js";
+import { listLosses, lossLine } from "./views/models/losses.js";
 import { button, danger, field, form, hint, panel, primary } from "./widgets.js";
 
 const DRAIN_S = 600;
@@ -86,13 +87,12 @@ export const wayBack = ({ coordinator }) =>
     : "Its coordinator stays in the cluster. To add the Mac again, run `pomona doctor` on it and follow the advice.";
 
 /** Lines for a question, about the models that would leave the cluster with a Mac. @param {Mac} mac */
-const modelLosses = ({ id }) =>
-  admin("GET", `nodes/${id}/last-copies`).then(
-    /** @param {{connected?: boolean, last_copies: LastCopy[]}} holdings */
-    ({ connected, last_copies }) => {
-      const lost = last_copies.map(({ model, bytes }) => `\nThe last copy of ${model} (${size(bytes)}) will be lost.`);
-      if (connected === false) return `${lost.join("")}\nIt is not connected, so other last copies may be unknown.`;
-      return lost.length > 0 ? `${lost.join("")}\nTo keep models, cancel and drain it first.` : "";
+const modelLosses = ({ id, connected }) =>
+  listLosses({ change: "remove_node", node: id }).then(
+    (losses) => {
+      const lost = losses.map((loss) => `\n${lossLine(loss)}`).join("");
+      if (connected === false) return `${lost}\nIt is not connected, so other last copies may be unknown.`;
+      return lost && `${lost}\nTo keep models, cancel and drain it first.`;
     },
     () => "\nCould not check whether it holds the last copy of a model.",
   );

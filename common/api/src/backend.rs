@@ -6,6 +6,7 @@ pub(crate) mod default_model;
 pub(crate) mod fingerprint;
 pub(crate) mod model_cache;
 pub(crate) mod naming;
+pub(crate) mod private_names;
 pub(crate) mod stop_handle;
 pub(crate) mod text_cache;
 pub(crate) mod vision_lookup;

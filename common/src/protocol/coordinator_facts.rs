@@ -31,6 +31,19 @@ pub struct CoordinatorFacts {
     /// Digests of the node's weights that this coordinator knows not to be public, and keeps from rented nodes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unpublished: BTreeSet<String>,
+    /// For a rented node: the models that its own endpoint must not offer.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub not_public: BTreeSet<ModelName>,
+    /// For the team's nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub private_models: Option<PrivateModels>,
+}
+
+/// The models that are private at a position of the log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateModels {
+    pub position: u64,
+    pub names: BTreeSet<ModelName>,
 }
 
 /// The coordinators that were removed or given up.

@@ -30,6 +30,6 @@ impl FolderProblem {
 }
 
 /// Shortens the text of a peer, and removes what a terminal would act on.
-pub(super) fn plausible_text(text: &str) -> String {
+pub fn plausible_text(text: &str) -> String {
     text.chars().filter(|letter| !letter.is_control()).take(MAX_TEXT_CHARS).collect()
 }

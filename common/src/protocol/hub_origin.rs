@@ -21,6 +21,9 @@ pub struct HubOrigin {
     /// The files came from a path or a private repository, so only an operator sends them to a rented node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unpublished: bool,
+    /// For a fine-tune, the digest of its base's weights. It is private if a model with those weights is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base: Option<String>,
 }
 
 /// Files of a public repository at one commit.
@@ -35,6 +38,11 @@ pub struct HubCommit {
 impl HubOrigin {
     pub fn unpublished() -> Self {
         Self { is_unpublished: true, ..Self::default() }
+    }
+
+    /// Whether it keeps the model from rented nodes, or may do so.
+    pub fn restricts(&self) -> bool {
+        self.is_unpublished || self.base.is_some()
     }
 
     /// The segments of a stored file's URL below the hub's endpoint. The sender is not trusted, so a record that could

@@ -64,6 +64,12 @@ pub struct NodeFacts {
     /// The latest position, with its epoch, of the API keys that the node has. It ignores keys from earlier positions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys_position: Option<u64>,
+    /// Whether its disk lacks a change of the keys, so that a restart would undo a withdrawal.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_unsaved_keys: bool,
+    /// Why its latest try to save the keys has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys_save_error: Option<String>,
     /// The source of the copy that is running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy_source: Option<CopySource>,
@@ -98,6 +104,12 @@ pub struct NodeFacts {
     /// Digests of its stored weights that came from a path or a private repository.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unpublished: BTreeSet<String>,
+    /// For the weights of each stored fine-tune, the digest of its base's.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub bases: BTreeMap<String, String>,
+    /// The stored models that the node cannot read now, although it can read their folder.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreadable: BTreeSet<ModelName>,
     #[serde(skip_serializing_if = "RevivedKeys::is_empty")]
     pub revived_keys: RevivedKeys,
     /// Whether the node can open a model [with an adapter](crate::ModelDigests::has_adapter).

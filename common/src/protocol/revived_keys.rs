@@ -1,10 +1,10 @@
-//! API keys of a restored state that a node knows to be out of date.
+//! What a node knows of withdrawals that a restored state may lack.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::KeyId;
+use crate::id::{KeyId, ModelName};
 use crate::policy::key::KeyHash;
 
 /// Never rename a field: the names are on the wire.
@@ -15,8 +15,14 @@ pub struct RevivedKeys {
     pub revoked: BTreeSet<KeyId>,
     /// The node's list from before the restore lacked these, which may also be newer than that list.
     pub unlisted: BTreeMap<KeyId, FormerList>,
-    /// The node has seen a rotation replace the secret that these have now.
+    /// The node knows that a rotation has replaced the secret that these have now.
     pub rotated: BTreeMap<KeyId, ReplacedSecret>,
+    /// These had another secret at a position in an earlier epoch, which may also be older than the backup.
+    pub other_secrets: BTreeMap<KeyId, u64>,
+    /// These are not private, and were at a position in an earlier epoch.
+    pub private_keys: BTreeMap<KeyId, u64>,
+    /// The latest position at which each model was private, unless the node has seen an operator end that.
+    pub private_models: BTreeMap<ModelName, u64>,
 }
 
 /// A node's last list of keys in an earlier epoch.
@@ -30,12 +36,10 @@ pub struct FormerList {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedSecret {
     pub secret: KeyHash,
-    /// In seconds since 1970.
-    pub grace_until_s: u64,
 }
 
 impl RevivedKeys {
     pub fn is_empty(&self) -> bool {
-        self.revoked.is_empty() && self.unlisted.is_empty() && self.rotated.is_empty()
+        *self == Self::default()
     }
 }

@@ -14,13 +14,14 @@ use crate::storage::{STATE_FILE, Storage, open_database};
 use crate::tables::DbResult;
 
 /// Makes the stopped coordinator with its databases in `folder` the only one, and applies `commands` along with that.
+/// No other replica is left, so that function may also change the state itself.
 ///
 /// # Errors
 /// The databases are in use, missing or damaged, or cannot be written.
 pub fn recover(
     folder: &Path,
     id: u64,
-    commands: impl FnOnce(&ClusterState) -> Vec<Command>,
+    commands: impl FnOnce(&mut ClusterState) -> Vec<Command>,
 ) -> Result<(), RaftError> {
     let Storage { log, machine } = Storage::open(folder)?;
     let recovered = || -> DbResult<()> {
@@ -36,7 +37,7 @@ pub fn recover(
         let term = log.term()?.max(last.map_or(0, |id| id.leader_id.term)) + 1;
         let leader = CommittedLeaderId::new(term, id);
         let mut index = last.map_or(0, |id| id.index);
-        for command in commands(&applied.state) {
+        for command in commands(&mut applied.state) {
             index += 1;
             let proposal =
                 Proposal { id: u128::from(term) << 64 | u128::from(index), seen: index - 1, command };

@@ -101,6 +101,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         RevokeKey(id) => ("key.revoke", key(id), none()),
         ApproveCloud { cloud, approval } => ("cloud.approve", cloud.to_string(), text(approval)),
         RevokeCloud(cloud) => ("cloud.revoke", cloud.to_string(), none()),
+        AddModel(record) => ("model.add", record.name.to_string(), "takes a private model's name".to_owned()),
         SetPrivate { model, private } => ("model.private", model.to_string(), text(private)),
         SetBudget { key: id, monthly } => ("key.budget", key(id), text(monthly)),
         GrantOperator { node: id, name, .. } | GrantFormerCoordinator { node: id, name, .. } => ("operator.add", name.clone(), node(id)),
@@ -108,7 +109,7 @@ fn describe(state: &ClusterState, command: &Command) -> Description {
         OpenOperatorToken { id, token, operator, .. } => describe_token(id, token, json!({ "operator": operator })),
         SetOwnDrain { node: id, until_s } => ("node.availability", node(id), own_drain(*until_s)),
         // Operators do not send these.
-        Found(_) | AdmitNode { .. } | MakeToken { .. } | ConsumeToken { .. } | AddModel(_) | UpdateModel(_) | SetPlan(_)
+        Found(_) | AdmitNode { .. } | MakeToken { .. } | ConsumeToken { .. } | UpdateModel(_) | SetPlan(_)
         | RecordKills { .. } | AnnounceCoordinator { .. } | Replan { .. } | UseModels { .. }
         | EndLease { .. } | DoubtNode(_) | TrustNode(_) | Shed { .. } | Unload { .. } | PassGate(_)
         | CountKills { .. } | ChargeKeys { .. } | ReserveSpill(_) | SettleSpill { .. }

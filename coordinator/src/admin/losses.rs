@@ -15,9 +15,10 @@ use pomona_decide::Command;
 
 use self::rules::Cluster;
 pub(super) use self::rules::privacy_lost_with;
+use super::last_copies::lost_with;
 use super::membership::named;
 use super::models::copies;
-use super::{AdminCaller, AdminError, Routes, bad_request};
+use super::{AdminCaller, AdminError, Routes, bad_request, not_found};
 use crate::batches::waiting;
 
 pub(super) fn routes() -> Routes {
@@ -46,6 +47,19 @@ fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
         NameChange::Add { .. } if !is_operator => Vec::new(),
         NameChange::Add { model } => cluster.of_new_model(&model),
         NameChange::Replace { model } => cluster.of_replacement(&model, &copies(admin, &model)),
+        NameChange::RemoveNode { node } => {
+            let lost = lost_with(admin, named(&state, &node).map_err(not_found)?);
+            let mut losses = Vec::new();
+            for copy in lost {
+                let text = format!("The last copy of {} will be lost.", copy.model);
+                losses.push(Loss::new(api::LossKind::Copies, text));
+                losses.extend(cluster.of_stranded(&copy.model));
+            }
+            // A job of several models is named for each.
+            let mut seen = BTreeSet::new();
+            losses.retain(|loss| seen.insert(loss.text.clone()));
+            losses
+        }
         NameChange::Remove { model, scope, has_own_copy } => {
             let cleared: Option<BTreeSet<String>> = match scope {
                 RemovalScope::All => None,

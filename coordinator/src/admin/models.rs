@@ -9,7 +9,7 @@ use pomona_admin::models::{Copies, NodeProblem, Removal, RemovalScope, StoredMod
 use pomona_admin::{Changed, ErrorCode, models as api, unknown_name};
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{ModelName, ModelRecord, NodeId};
+use pomona_common::{ModelDigests, ModelName, ModelRecord, NodeId};
 use pomona_decide::{ClusterState, Command, Replicas};
 
 use super::audit::record_action;
@@ -21,6 +21,8 @@ use crate::nodes::model_updates::taken_name;
 const MAX_REPLY_BYTES: usize = 16 << 10;
 /// Nodes scan their store every two seconds, and later on a busy machine.
 const RESCAN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a pulled model to be reported: a scan of the store, and perhaps the start of a node.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Nodes = BTreeMap<NodeId, Arc<Connected>>;
@@ -28,6 +30,7 @@ type Nodes = BTreeMap<NodeId, Arc<Connected>>;
 pub(super) fn routes() -> Routes {
     Routes::new()
         .add(&api::REMOVE, remove)
+        .add(&api::ACCEPT, accept)
         .add(&api::COPIES, |admin, [name], ()| async move {
             Ok(copies(&admin, &name.parse().map_err(bad_request)?))
         })
@@ -45,6 +48,30 @@ async fn stored(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Vec<S
         model: record.name.clone(),
     };
     Ok(connected.snapshot().stored.iter().map(described).collect())
+}
+
+/// The digests keep a colleague's other model of that name from entering in its place.
+async fn accept(
+    admin: AdminCaller,
+    [name]: [String; 1],
+    digests: ModelDigests,
+) -> Result<Changed, AdminError> {
+    let model: ModelName = name.parse().map_err(bad_request)?;
+    let reported = async {
+        loop {
+            let mut stored = holders(&admin, &model)
+                .into_values()
+                .filter_map(|node| node.snapshot().stored_as(&model).cloned());
+            if let Some(record) = stored.find(|record| record.digests == digests) {
+                return record;
+            }
+            tokio::time::sleep(RESCAN_POLL_INTERVAL).await;
+        }
+    };
+    let record = tokio::time::timeout(ARRIVAL_TIMEOUT, reported).await;
+    let record =
+        record.map_err(|_| conflict(format!("no connected node stores this version of `{model}`")))?;
+    write(&admin, Command::AddModel(record)).await
 }
 
 /// Removes a model from the catalogue. The leader adds it again if a connected node still stores it, so the store has
@@ -84,10 +111,13 @@ pub(super) fn copies(admin: &Admin, model: &ModelName) -> Copies {
     let away = state.nodes.keys().filter(|id| !connected.contains_key(id));
     let mut declining = holders(admin, model);
     declining.retain(|_, node| !node.snapshot().audience.is_team());
+    let mut unreadable = holders(admin, model);
+    unreadable.retain(|_, node| !node.snapshot().can_read(model));
     Copies {
         in_catalogue: state.catalogue.contains_key(model),
         nodes: holders(admin, model).keys().map(|id| state.node_name(*id)).collect(),
         declining: declining.keys().map(|id| state.node_name(*id)).collect(),
+        unreadable: unreadable.keys().map(|id| state.node_name(*id)).collect(),
         disconnected: away.map(|id| state.node_name(*id)).collect(),
         is_replicated: policy.replicas != Replicas::Everywhere || !policy.pins.is_empty(),
     }

@@ -14,7 +14,7 @@ use pomona_admin::models::{self as api, PULL_POLL_INTERVAL, Pull, PullRequest, S
 use pomona_admin::unknown_name;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
 use pomona_common::{ModelName, NodeId, limits};
-use pomona_decide::Command;
+use pomona_decide::{ClusterState, Command};
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::progress::is_offered;
@@ -25,6 +25,7 @@ use super::membership::named;
 use super::models::call_store;
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, unavailable};
 use crate::nodes::model_updates::taken_name;
+use crate::nodes::private_names;
 
 const MAX_RUNNING_PULLS: usize = 16;
 
@@ -42,13 +43,13 @@ impl Running {
         self.pulls.len() < MAX_RUNNING_PULLS
     }
 
-    fn start(&mut self, admin: AdminCaller, pull: Pull) {
+    fn start(&mut self, admin: AdminCaller, pull: Pull, ends_privacy: bool) {
         if self.pulls.iter().any(|(other, task)| *other == pull && !task.is_finished()) {
             return;
         }
         let own = pull.clone();
         let task = self.tasks.spawn(async move {
-            if let Err(error) = finish(&admin, &own).await {
+            if let Err(error) = finish(&admin, &own, ends_privacy).await {
                 tracing::warn!(model = %own.model, %error, "a pull did not finish");
             }
         });
@@ -91,6 +92,10 @@ async fn start(
             "{MAX_RUNNING_PULLS} pulls are running: pull again when one has finished"
         )));
     }
+    let ends_privacy = request.ends_privacy;
+    if !ends_privacy {
+        keep_private_name(&state, &pull.model)?;
+    }
     let mut downloading = None;
     if !is_offered(&admin, &pull.model) {
         if request.source.is_none() {
@@ -111,7 +116,7 @@ async fn start(
         pull.downloader = Some(node.id);
     }
     tracing::info!(model = %pull.model, nodes = pull.nodes.len(), by = admin.by, "pull started");
-    lock().start(admin, pull.clone());
+    lock().start(admin, pull.clone(), ends_privacy);
     Ok(pull)
 }
 
@@ -134,6 +139,15 @@ async fn download(admin: &AdminCaller, node: &Candidate, request: PullRequest) -
     }
 }
 
+fn keep_private_name(state: &ClusterState, model: &ModelName) -> Result<(), AdminError> {
+    match private_names::hidden_by(state, model) {
+        Some(private) => Err(conflict(format!(
+            "`{model}` leads to the private model `{private}`: take another name, or accept the loss with --yes (`\"ends_privacy\": true`)"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Adds a finished download that the leader leaves out for its name: an operator has chosen that name.
 async fn list_download(admin: &AdminCaller, pull: &Pull) -> Option<()> {
     let id = pull.downloader?;
@@ -149,12 +163,16 @@ async fn list_download(admin: &AdminCaller, pull: &Pull) -> Option<()> {
 }
 
 /// Waits for the download, and then for the copies.
-async fn finish(admin: &AdminCaller, pull: &Pull) -> Result<(), AdminError> {
+async fn finish(admin: &AdminCaller, pull: &Pull, ends_privacy: bool) -> Result<(), AdminError> {
     let downloaded = async {
         // Outlasts a disconnection of the downloader, which keeps downloading.
         while !is_offered(admin, &pull.model) {
             if let Some(Stage::Failed { reason }) = progress(admin, pull).await.pop().map(|node| node.stage) {
                 return Err(conflict(reason));
+            }
+            // The name may have become private during the download.
+            if !ends_privacy {
+                keep_private_name(&admin.backend.replica.known(), &pull.model)?;
             }
             list_download(admin, pull).await;
             tokio::time::sleep(PULL_POLL_INTERVAL).await;

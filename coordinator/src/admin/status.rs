@@ -25,6 +25,7 @@ use crate::nodes::inventory::inventory;
 use crate::nodes::rented::is_of_team;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::status::{nodes, unavailable};
+use crate::nodes::{private_names, unpublished};
 use endings::KeyUses;
 
 pub(super) fn routes() -> Routes {
@@ -73,12 +74,14 @@ async fn whole(admin: &AdminCaller) -> Status {
         unavailable(&nodes, &state, sessions, now_s, |model| backend.is_declined(model, origin));
     let mut not_ready = backend.not_ready(origin);
     not_ready.extend(unavailable.iter().filter(|_| backend.suspension().is_none()).map(ToString::to_string));
+    let not_public = unpublished::not_public(&state, sessions);
     let models = state.catalogue.values().map(|model| ModelStatus {
         record: model.clone(),
         task: model.known_task(),
         trained_context: Some(model.context),
         usable_context: backend.usable_context(model, origin),
         fingerprint: fingerprint(admin, model),
+        is_public: !not_public.contains(&model.name),
     });
     let coordinators = coordinators::listed(replica, &admin.peers);
     Status {
@@ -98,7 +101,8 @@ async fn whole(admin: &AdminCaller) -> Status {
         team: Some(team_endpoint(admin)),
         length_refusals: backend.length_refusals(),
         full_ledger: admin.peers.ledger().full_folder(),
-        unpublished: crate::nodes::unpublished::kept_off_rented(&state, sessions),
+        unpublished: unpublished::kept_off_rented(&state, sessions),
+        unlisted: private_names::unlisted(&state, sessions),
         busiest_caller: busiest_caller::find(admin, &state),
         removed_but_running: admin.peers.removed_but_running(),
         nodes_ahead: nodes_ahead(replica, sessions),

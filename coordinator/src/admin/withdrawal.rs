@@ -25,7 +25,9 @@ pub(super) async fn of_key<T>(admin: &AdminCaller, before: &ClusterState, outcom
     let is_unchanged = state.keys.keys == before.keys.keys;
 
     let holders = state.nodes.iter().filter(|(id, record)| record.approved && is_of_team(&state, **id));
-    let has_confirmed = |node: &Snapshot| is_unchanged || node.facts.keys_position > Some(position);
+    let has_confirmed = |node: &Snapshot| {
+        !node.facts.has_unsaved_keys && (is_unchanged || node.facts.keys_position > Some(position))
+    };
     let unconfirmed = unconfirmed(admin, holders.map(|(id, _)| *id).collect(), has_confirmed).await;
     Withdrawal { outcome, unconfirmed }
 }

@@ -88,7 +88,11 @@ impl Requests {
             Err(error) => return tracing::debug!(%error, "a node opened a stream and sent no request"),
         };
         let needs_keys = self.backend.access().is_required();
-        let refusal = rented::refusal(&self.backend.replica.known(), self.node, needs_keys, &request);
+        let state = self.backend.replica.known();
+        let not_public = crate::nodes::unpublished::not_public_on(&state, &self.backend.sessions, self.node);
+        let refusal = rented::refusal(&state, self.node, (needs_keys, &not_public), &request);
+        // An answer may take an hour.
+        drop(state);
         if let Some(failure) = refusal {
             return refuse(&request, failure, (send, receive)).await;
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use pomona_api::Backend;
 use pomona_common::protocol::control::CoordinatorMessage;
-use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
+use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, PrivateModels, RemovedCoordinators};
 use pomona_common::{LengthRefusals, ModelName, ModelRecord, NodeId, Shedding, Watts};
 use pomona_decide::{ClusterState, Keep, Lease};
 
@@ -18,7 +18,7 @@ use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::readiness::is_team_ready;
 use crate::nodes::rented::{is_of_team, may_dial, may_know};
 use crate::nodes::sessions::Sessions;
-use crate::nodes::unpublished::known_marks;
+use crate::nodes::unpublished::{known_marks, not_public_on};
 use crate::settings::agreed_names;
 
 /// Versions and values that the node has.
@@ -97,13 +97,8 @@ impl SentState {
                 updates.push(CoordinatorMessage::Draining { applied, is_draining });
             }
             updates.extend(self.kept(state, node, applied));
-            // A node would take a restored list in its own epoch for revocations, so only one without a list accepts it.
-            let is_restored = self.restored_epoch == Some(state.epoch);
-            updates.extend(self.keys.updates(
-                state,
-                node,
-                if is_restored { state.position(0) } else { applied },
-            ));
+            let position = self.position_of_withdrawals(state);
+            updates.extend(self.keys.updates(state, node, position));
         }
         let peers = || state.nodes.keys().filter(|peer| may_dial(state, **peer, node));
         if !self.members.iter().eq(peers()) {
@@ -119,6 +114,19 @@ impl SentState {
             updates.push(CoordinatorMessage::Target(target));
         }
         updates
+    }
+
+    /// A node would take a restored list in its own epoch for revocations, so only one without a list accepts it.
+    fn position_of_withdrawals(&self, state: &ClusterState) -> u64 {
+        let is_restored = self.restored_epoch == Some(state.epoch);
+        state.position(if is_restored { 0 } else { state.recent.index() })
+    }
+
+    /// The list keeps its position while it has the same names, or every commit would have the facts sent again.
+    fn private_models(&self, state: &ClusterState) -> PrivateModels {
+        let sent = self.facts.private_models.as_ref().filter(|sent| sent.names == state.clouds.private);
+        let position = sent.map_or_else(|| self.position_of_withdrawals(state), |sent| sent.position);
+        PrivateModels { position, names: state.clouds.private.clone() }
     }
 
     fn kept(&mut self, state: &ClusterState, node: NodeId, applied: u64) -> Option<CoordinatorMessage> {
@@ -226,6 +234,8 @@ impl SentState {
             timed: Some(timed.map(|(model, _)| model.clone()).collect()),
             withheld,
             unpublished: known_marks(state, &backend.sessions, node),
+            not_public: not_public_on(state, &backend.sessions, node),
+            private_models: is_of_team(state, node).then(|| self.private_models(state)),
             lacks_models: !is_team_ready(state, &backend.sessions),
             // A restored machine's node has no record of keys that were all revoked before the backup.
             has_keys: !state.keys.keys.is_empty() || backend.access().has_known_key(),

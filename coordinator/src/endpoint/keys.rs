@@ -26,7 +26,12 @@ pub(crate) fn access(config: &Config, instance: u64) -> Access {
         .with_origins(&config.origins)
         .with_shown_schemas(config.schema_in_prompt)
         .with_proxies_need_keys(config.proxies_need_keys)
+        .for_team(!config.require_keys)
         .with_metrics_keys(config.metrics_keys.as_deref());
+    // Two commands that drew it at once would overwrite each other's.
+    if let Err(error) = pomona_api::owner_secret(&config.state) {
+        tracing::error!(%error, "failed to save the owner's secret, so commands here need an API key: check the disk");
+    }
     if config.state_folder().had_key_marker().exists() {
         access.note_key();
     }

@@ -2,6 +2,7 @@
 //! that lags behind.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pomona_common::durable;
@@ -9,6 +10,7 @@ use pomona_decide::{ClusterState, Command, Reply};
 use pomona_raft::Replica;
 use tokio_util::sync::CancellationToken;
 
+use super::backup_grants;
 use crate::error::{CoordinatorError, state_error};
 
 /// Holds the backup's epoch. It stays until the next one is committed, because the log forgets sooner that it was a copy.
@@ -78,8 +80,8 @@ pub(crate) fn is_just_restored(replica: &Replica) -> bool {
     is_due(replica) || pomona_clocks::wall_s().abs_diff(replica.known().epoch) < RETURN_S
 }
 
-/// Commits an epoch that is due, as soon as there is a leader.
-pub(crate) async fn begin(replica: Replica, stop: CancellationToken) {
+/// Commits an epoch that is due, as soon as there is a leader. `from_backup` is the marker of `pomona restore`.
+pub(crate) async fn begin(replica: Replica, from_backup: PathBuf, stop: CancellationToken) {
     let marker = replica.folder().join(DUE_MARKER);
     if !marker.exists() {
         return;
@@ -98,8 +100,27 @@ pub(crate) async fn begin(replica: Replica, stop: CancellationToken) {
         };
         stop.run_until_cancelled(tokio::time::sleep(wait)).await;
     }
+    if from_backup.exists() && replica.known().coordinators.len() == 1 && !end_grants(&replica).await {
+        return;
+    }
     // A marker that stays costs one more epoch.
-    let _ = fs::remove_file(marker);
+    for marker in [from_backup, marker] {
+        let _ = fs::remove_file(marker);
+    }
+}
+
+/// An only coordinator starts without a recovery, which would have done this. Returns false if a write has failed.
+async fn end_grants(replica: &Replica) -> bool {
+    let state = replica.known();
+    for remedy in backup_grants::remedies(&state) {
+        tracing::warn!("the restore ends an operator's grant; if it should hold, run `{remedy}`");
+    }
+    for command in backup_grants::revocations(&state, "restore", pomona_clocks::wall_s()) {
+        if replica.write(command).await.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 #[cfg(test)]

@@ -3,17 +3,20 @@
 
 use std::collections::BTreeSet;
 
-use pomona_admin::access::{Caller, Role};
+use pomona_admin::access::Caller;
 use pomona_common::{ModelRecord, NodeId};
 use pomona_decide::updates::Updates;
 use pomona_decide::{AuditRecord, Audited, ClusterState, Command, Inventory};
 
-pub(crate) fn is_operator(state: &ClusterState, node: NodeId) -> bool {
-    Caller::Node(node).role(state) == Role::Operator || state.coordinator_beside(node).is_some()
-}
+use crate::nodes::operators::is_operator;
+use crate::nodes::private_names;
 
-/// The name of the team that keeps a node's model out of the catalogue. Only operators change what such names mean.
+/// The name of the team that keeps a node's model out of the catalogue. Only operators change what such names mean,
+/// and a private name also needs their agreement: a pull cannot ask while the cluster is stopped.
 pub(crate) fn taken_name(state: &ClusterState, node: NodeId, record: &ModelRecord) -> Option<String> {
+    if private_names::hidden_by(state, &record.name).is_some() {
+        return Some(record.name.to_string());
+    }
     if state.catalogue.contains_key(&record.name) || is_operator(state, node) {
         return None;
     }

@@ -35,13 +35,14 @@ pub(crate) fn may_dial(state: &ClusterState, asker: NodeId, holder: NodeId) -> b
     state.clouds.private.is_empty() || !state.is_rented(asker) || state.is_rented(holder)
 }
 
-/// Why a node's request is refused, if it is. `needs_keys` says whether this coordinator requires API keys.
+/// Why a node's request is refused, if it is. `needs_keys` says whether this coordinator requires API keys,
+/// and `not_public` names the models that are closed to the node's endpoint.
 ///
 /// Endpoints check keys, and rented nodes have none to check, so all of their requests count as keyless.
 pub(crate) fn refusal(
     state: &ClusterState,
     node: NodeId,
-    needs_keys: bool,
+    (needs_keys, not_public): (bool, &BTreeSet<ModelName>),
     request: &StreamRequest,
 ) -> Option<Failure> {
     let (model, names_key) = work_of(request)?;
@@ -55,7 +56,8 @@ pub(crate) fn refusal(
             return Some(Failure::NodeLost);
         }
     }
-    (!may_know(state, node, model)).then(|| Failure::unknown_model(model.as_str()))
+    let is_closed = not_public.contains(model.next_version_of().as_ref().unwrap_or(model));
+    (is_closed || !may_know(state, node, model)).then(|| Failure::unknown_model(model.as_str()))
 }
 
 /// The model that a request uses, and whether it claims the cache or the budget of an API key.

@@ -13,7 +13,7 @@ use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::{ModelVersions, TestLoad};
 use pomona_common::policy::spending::Batch;
-use pomona_common::protocol::folder_problem::FolderProblem;
+use pomona_common::protocol::folder_problem::{FolderProblem, plausible_text};
 use pomona_common::protocol::node_facts::{MAX_BUSIEST_CALLERS, NodeFacts};
 use pomona_common::protocol::selftest_problem::SelftestProblem;
 use pomona_common::{
@@ -87,6 +87,11 @@ impl Snapshot {
     /// Whether it stores this model with the same digests.
     pub(crate) fn stores(&self, record: &ModelRecord) -> bool {
         self.stored.iter().any(|own| own.is_same_version(record))
+    }
+
+    /// Whether it can read the files of a model that it lists.
+    pub(crate) fn can_read(&self, model: &ModelName) -> bool {
+        self.facts.folder_problem.is_none() && !self.facts.unreadable.contains(model)
     }
 
     /// The name under which it has a version of a model, and the digest of that version's files.
@@ -222,6 +227,10 @@ impl Snapshot {
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
         let digests = facts.unpublished.into_iter().filter(|digest| digest.len() <= MAX_DIGEST_CHARS);
         facts.unpublished = digests.take(2 * limits::MODELS).collect();
+        facts.keys_save_error = facts.keys_save_error.as_deref().map(plausible_text);
+        facts.unreadable.retain(|model| self.stored_as(model).is_some());
+        let is_short = |(own, base): &(String, String)| own.len().max(base.len()) <= MAX_DIGEST_CHARS;
+        facts.bases = facts.bases.into_iter().filter(is_short).take(2 * limits::MODELS).collect();
         if facts.keys_position != self.facts.keys_position {
             self.keys_position_since = Some(Instant::now());
         }

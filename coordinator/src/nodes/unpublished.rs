@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::{ModelName, NodeId, limits};
-use pomona_decide::planner::needs_operator;
+use pomona_decide::planner::{is_unpublished, needs_operator};
 use pomona_decide::{ClusterState, Command};
 
 use crate::nodes::inventory::inventory;
 use crate::nodes::order_book::Requester;
-use crate::nodes::rented::is_of_team;
+use crate::nodes::rented::{is_of_team, may_know};
 use crate::nodes::sessions::Sessions;
 
 /// Whether a node may not copy a model, because that takes an operator's pull, and none runs here.
@@ -25,6 +25,24 @@ pub(crate) fn awaits_operator(
             .catalogue
             .get(model)
             .is_some_and(|record| needs_operator(state, &inventory(sessions), node, record))
+}
+
+/// The models of the catalogue whose weights came from a path or a private repository.
+pub(crate) fn not_public(state: &ClusterState, sessions: &Sessions) -> BTreeSet<ModelName> {
+    let inventory = inventory(sessions);
+    let models =
+        state.catalogue.values().filter(|model| is_unpublished(state, &inventory, &model.digests.weights));
+    models.map(|model| model.name.clone()).collect()
+}
+
+/// The models that a node's own endpoint must not use, since a rented Mac's provider can call it.
+pub(crate) fn not_public_on(state: &ClusterState, sessions: &Sessions, node: NodeId) -> BTreeSet<ModelName> {
+    if !state.is_rented(node) {
+        return BTreeSet::new();
+    }
+    let mut models = not_public(state, sessions);
+    models.retain(|model| may_know(state, node, model));
+    models
 }
 
 /// Remembers the marks that a node of the team has just reported.

@@ -10,7 +10,7 @@ use pomona_decide::copy_sources::{CopyCause, CopyEnd, CopyWait, WantedCopy};
 
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
-use crate::nodes::model_updates::is_operator;
+use crate::nodes::operators::is_operator;
 use crate::nodes::order_book::Requester;
 use crate::nodes::rented::may_know;
 use crate::nodes::sessions::Sessions;

@@ -365,6 +365,11 @@ impl Coordinators {
         self.0.facts.lock().values().any(|facts| facts.withheld.contains(model))
     }
 
+    /// Whether a coordinator in reach has told this rented node that a model is not public.
+    pub(crate) fn is_not_public(&self, model: &ModelName) -> bool {
+        self.0.facts.lock().values().any(|facts| facts.not_public.contains(model))
+    }
+
     /// The copies that a coordinator wants and none allows now. Only one coordinator knows of an owner's pull, so any may
     /// allow a copy. `None` before any has said so.
     pub(crate) fn paused_copies(&self) -> Option<BTreeSet<ModelName>> {

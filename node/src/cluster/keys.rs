@@ -13,19 +13,20 @@ use pomona_api::{Access, Tenancy};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::protocol::coordinator_facts::CoordinatorFacts;
-use pomona_common::protocol::revived_keys::RevivedKeys;
-use pomona_common::{ClusterId, MachineRole, Pools};
+use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::{ClusterId, MachineRole, ModelName, Pools};
 use pomona_keys::{KeyCache, Withdrawals};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::files::{read_json, write_json};
 
 /// In the node's folder.
 const FILE: &str = "keys";
-/// Interval between writes, because many keys may arrive in a row.
-const KEY_WRITE_INTERVAL: Duration = Duration::from_secs(1);
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a write that has not ended needs attention.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// See the module's documentation. Clones share it.
 #[derive(Debug, Clone)]
@@ -33,6 +34,10 @@ pub(crate) struct Keys {
     access: Access,
     learned: Arc<Mutex<KeyState>>,
     changes: Arc<Notify>,
+    /// Wakes the task that writes the file.
+    unsaved: Arc<Notify>,
+    /// Why the latest write has failed. Its receivers wake after each write that succeeds, or fails in a new way.
+    save_error: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -55,7 +60,9 @@ struct KeyState {
     /// Coordinators that require keys. Only rented nodes are told.
     required_by: BTreeSet<u64>,
     path: PathBuf,
-    is_written: bool,
+    /// The numbers of changes in memory, and of those on the disk.
+    changes: u64,
+    saved_changes: u64,
 }
 
 impl KeyState {
@@ -99,10 +106,17 @@ impl Keys {
             withdrawals: on_disk.withdrawals,
             required_by: on_disk.required_by,
             path,
-            is_written: true,
+            changes: 0,
+            saved_changes: 0,
         };
         access.set_tenancy(kept.tenancy());
-        Ok(Self { access, learned: Arc::new(Mutex::new(kept)), changes: Arc::default() })
+        Ok(Self {
+            access,
+            learned: Arc::new(Mutex::new(kept)),
+            changes: Arc::default(),
+            unsaved: Arc::default(),
+            save_error: watch::Sender::new(None),
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -130,10 +144,22 @@ impl Keys {
         read(&self.kept().learned)
     }
 
-    /// The keys that a restore has brought back.
-    pub(crate) fn revived(&self) -> RevivedKeys {
+    /// The private models as last known.
+    pub(crate) fn private_models(&self) -> BTreeSet<ModelName> {
+        self.kept().withdrawals.private_models().clone()
+    }
+
+    /// Adds the keys' position, and whether the disk has it, as of one moment.
+    pub(crate) fn add_facts(&self, facts: &mut NodeFacts) {
         let kept = self.kept();
-        kept.withdrawals.revived(&kept.learned)
+        facts.keys_position = Some(kept.learned.position());
+        facts.has_unsaved_keys = kept.saved_changes < kept.changes;
+        facts.keys_save_error.clone_from(&self.save_error.borrow());
+        facts.revived_keys = kept.withdrawals.revived(&kept.learned);
+    }
+
+    pub(crate) fn save_error(&self) -> watch::Receiver<Option<String>> {
+        self.save_error.subscribe()
     }
 
     /// Waits until a key or the role has changed since the last call. Only one task may call it.
@@ -174,16 +200,20 @@ impl Keys {
         if is_new {
             self.access.learn(|ring| ring.is_partial = ring.is_partial && !kept.learned.is_complete());
             self.access.set_tenancy(kept.tenancy());
-            kept.is_written = false;
+            self.mark_unsaved(&mut kept);
             self.changes.notify_one();
         }
     }
 
-    /// Records that the cluster has a key, if a coordinator says so.
+    /// Records whether the cluster has a key, and which models are private.
     pub(crate) fn learn_facts(&self, facts: &CoordinatorFacts) {
+        let mut kept = self.kept();
         if facts.has_keys && !self.access.has_known_key() {
             self.access.note_key();
-            self.kept().is_written = false;
+            self.mark_unsaved(&mut kept);
+        }
+        if facts.private_models.as_ref().is_some_and(|list| kept.withdrawals.observe_private_models(list)) {
+            self.mark_unsaved(&mut kept);
         }
     }
 
@@ -213,39 +243,58 @@ impl Keys {
         change(&mut kept.required_by);
         if kept.required_by != before {
             self.access.set_tenancy(kept.tenancy());
-            kept.is_written = false;
+            self.mark_unsaved(&mut kept);
         }
+    }
+
+    fn mark_unsaved(&self, kept: &mut KeyState) {
+        kept.changes += 1;
+        self.unsaved.notify_one();
     }
 
     /// Writes changes until the stop, and then once more: a key that was just revoked must not work after the next
     /// start.
     pub(crate) async fn run(self, stopped: CancellationToken) {
-        loop {
-            let is_last =
-                tokio::time::timeout_at(pomona_clocks::next_tick(KEY_WRITE_INTERVAL), stopped.cancelled())
-                    .await
-                    .is_ok();
-            // A rented machine that leaves destroys its folder, and has nothing to keep.
-            if let Some((path, on_disk)) = self.unwritten()
-                && !(is_last && self.role() == Some(MachineRole::Rented))
-            {
-                let write = move || write_json(&path, &on_disk);
-                // Disks may be slow, and requests ask what is known.
-                let written = tokio::task::spawn_blocking(write).await;
-                if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
-                    tracing::error!(%error, lasting = true, "failed to save API keys: check the disk");
-                    self.kept().is_written = false;
-                }
+        // An operator's command waits for the write. Keys that arrive during it share the next one.
+        while stopped.run_until_cancelled(self.unsaved.notified()).await.is_some() {
+            if !self.save().await {
+                self.unsaved.notify_one();
+                stopped.run_until_cancelled(tokio::time::sleep(WRITE_RETRY_INTERVAL)).await;
             }
-            if is_last {
-                return;
-            }
+        }
+        // A rented machine that leaves destroys its folder, and has nothing to keep.
+        if self.role() != Some(MachineRole::Rented) {
+            self.save().await;
         }
     }
 
-    fn unwritten(&self) -> Option<(PathBuf, OnDisk)> {
-        let mut kept = self.kept();
-        let is_written = std::mem::replace(&mut kept.is_written, true);
+    /// Returns false if the write has failed.
+    async fn save(&self) -> bool {
+        let Some((changes, path, on_disk)) = self.unwritten() else {
+            return true;
+        };
+        // Disks may be slow, and requests ask what is known.
+        let mut write = tokio::task::spawn_blocking(move || write_json(&path, &on_disk));
+        let written = match tokio::time::timeout(WRITE_TIMEOUT, &mut write).await {
+            Ok(written) => written,
+            Err(_) => {
+                self.save_error.send_replace(Some("its disk does not answer".to_owned()));
+                write.await
+            }
+        };
+
+        if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
+            tracing::error!(%error, lasting = true, "failed to save API keys: check the disk");
+            self.save_error.send_if_modified(|known| known.replace(error.to_string()) != *known);
+            return false;
+        }
+        self.kept().saved_changes = changes;
+        self.save_error.send_replace(None);
+        true
+    }
+
+    fn unwritten(&self) -> Option<(u64, PathBuf, OnDisk)> {
+        let kept = self.kept();
         let on_disk = || OnDisk {
             cluster: kept.cluster,
             learned: kept.learned.clone(),
@@ -253,7 +302,7 @@ impl Keys {
             required_by: kept.required_by.clone(),
             has_known_key: self.access.has_known_key(),
         };
-        (!is_written).then(|| (kept.path.clone(), on_disk()))
+        (kept.saved_changes < kept.changes).then(|| (kept.changes, kept.path.clone(), on_disk()))
     }
 
     fn kept(&self) -> MutexGuard<'_, KeyState> {
@@ -313,7 +362,7 @@ mod tests {
         let record = Box::new(KeyRecord::new("ci", KeyHash([1; 32]), 0));
         keys.learn(CoordinatorMessage::Key { applied: 1, id: valid, record });
         assert_eq!([valid, unknown].map(|id| verdict_on(&keys, id)), [Ok(()), Err(Denied::Invalid)]);
-        let (path, on_disk) = keys.unwritten().unwrap();
+        let (_, path, on_disk) = keys.unwritten().unwrap();
         write_json(&path, &on_disk)?;
 
         keys.learn(list(vec![valid, later]));
@@ -336,7 +385,7 @@ mod tests {
             assert_eq!(keys.access().has_known_key(), expected);
         }
 
-        let (path, on_disk) = keys.unwritten().unwrap();
+        let (_, path, on_disk) = keys.unwritten().unwrap();
         write_json(&path, &on_disk)?;
         assert!(open(1)?.access().has_known_key());
         assert!(!open(2)?.access().has_known_key(), "another cluster");
@@ -352,7 +401,7 @@ mod tests {
         keys.learn_requirement(1, true);
         keys.learn_requirement(2, true);
         keys.learn_requirement(3, false);
-        let (path, on_disk) = keys.unwritten().unwrap();
+        let (_, path, on_disk) = keys.unwritten().unwrap();
         write_json(&path, &on_disk)?;
 
         let restarted = open()?;
@@ -360,6 +409,13 @@ mod tests {
         assert_eq!(restarted.kept().tenancy(), Tenancy::Rented { needs_keys: true });
         restarted.learn_coordinators(&[(1, ([127, 0, 0, 1], 7712).into())]);
         assert_eq!(restarted.kept().tenancy(), Tenancy::Rented { needs_keys: false });
+        Ok(())
+    }
+
+    #[test]
+    fn a_replaced_secret_that_was_saved_with_its_grace_is_read() -> io::Result<()> {
+        let saved = serde_json::json!({ "secrets": [{ "secret": vec![7; 32], "grace_until_s": 99 }] });
+        assert_ne!(serde_json::from_value::<Withdrawals>(saved)?, Withdrawals::default());
         Ok(())
     }
 }

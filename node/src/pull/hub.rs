@@ -157,7 +157,7 @@ impl Snapshot {
                 }),
             }
         }
-        HubOrigin { commits, endpoint: Some(self.endpoint.clone()), is_unpublished: false }
+        HubOrigin { commits, endpoint: Some(self.endpoint.clone()), ..HubOrigin::default() }
     }
 
     pub(super) fn is_gguf(&self) -> bool {
@@ -276,8 +276,9 @@ impl Hub {
         let (mut downloads, summary) = self.summary(source)?;
         downloads.range_bytes = self.range_bytes;
         let commit = summary["sha"].as_str().and_then(|sha| checksum::hex(sha, 40));
+        // A company's hub may need a login, and not say so.
+        let is_private = summary["private"] != false;
         // `gated` is false, or names the way of approval.
-        let is_private = summary["private"] == true;
         let is_restricted = is_private || summary["gated"] == true || summary["gated"].is_string();
         let is_public_commit = commit.is_some() && !is_restricted;
         let revision = commit.unwrap_or_else(|| source.revision.clone());

@@ -12,13 +12,13 @@ const FILE: &str = "pomona.hub";
 /// A damaged record counts as none, and so does one of 0.9.0, which names no hub.
 pub(crate) fn read(folder: &Path) -> Option<HubOrigin> {
     let origin: HubOrigin = serde_json::from_slice(&fs::read(folder.join(FILE)).ok()?).ok()?;
-    (origin.is_unpublished || (!origin.commits.is_empty() && origin.endpoint.is_some())).then_some(origin)
+    (origin.restricts() || (!origin.commits.is_empty() && origin.endpoint.is_some())).then_some(origin)
 }
 
 /// A public model works without its record, so only the loss of a mark is an error.
 pub(crate) fn write(folder: &Path, origin: &HubOrigin) -> io::Result<()> {
     let path = folder.join(FILE);
-    let written = if origin.commits.is_empty() && !origin.is_unpublished {
+    let written = if origin.commits.is_empty() && !origin.restricts() {
         fs::remove_file(&path).or_else(|error| if path.exists() { Err(error) } else { Ok(()) })
     } else {
         let json = serde_json::to_string_pretty(origin).map_err(io::Error::from);
@@ -26,7 +26,7 @@ pub(crate) fn write(folder: &Path, origin: &HubOrigin) -> io::Result<()> {
     };
 
     match written {
-        Err(error) if !origin.is_unpublished => {
+        Err(error) if !origin.restricts() => {
             tracing::warn!(%error, "cannot record the hub's commit, so rented Macs copy the model from the cluster");
             Ok(())
         }

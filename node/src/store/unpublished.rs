@@ -20,6 +20,10 @@ impl Unpublished {
         self.own.lock().clone()
     }
 
+    pub(crate) fn has_own_mark(&self, weights: &str) -> bool {
+        self.own.lock().contains(weights)
+    }
+
     pub(super) fn set_own(&self, weights: BTreeSet<String>) {
         *self.own.lock() = weights;
     }
@@ -31,7 +35,7 @@ impl Unpublished {
     /// A relay hides the node behind it, so marked weights pass only through a coordinator that knows the mark.
     pub(crate) fn may_send(&self, weights: &str, (peer, standing): (Role, Option<Standing>)) -> bool {
         let known = self.of_coordinators.lock();
-        if !self.own.lock().contains(weights) && known.values().all(|marks| !marks.contains(weights)) {
+        if !self.has_own_mark(weights) && known.values().all(|marks| !marks.contains(weights)) {
             return true;
         }
         match peer.coordinator() {

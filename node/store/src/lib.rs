@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod adapter;
+pub mod backups;
 pub mod blocks;
 pub mod config;
 mod config_error;

@@ -163,7 +163,7 @@ impl State {
             }
         };
         let siblings: Value = self.commits[commit].iter().map(sibling).collect();
-        let summary = json!({ "sha": format!("{commit:040}"), "siblings": siblings });
+        let summary = json!({ "sha": format!("{commit:040}"), "private": false, "siblings": siblings });
         response("200 OK", "", summary.to_string().as_bytes())
     }
 

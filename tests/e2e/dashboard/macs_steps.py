@@ -100,10 +100,11 @@ def it_is_extended_drained_and_evicted(page: Page) -> None:
     expect(view.get_by_role("button", name="Evict")).to_have_class("danger")
     expect(view.get_by_role("button", name="Remove")).to_have_count(0)
     audit(page)
-    page.route("**/last-copies", lambda route: route.fulfill(json={"last_copies": [LAST_COPY]}), times=1)
+    losses = [{"kind": "copies", "text": f"The last copy of {MARKUP} will be lost."}, {"kind": "keys", "text": "`ci`"}]
+    page.route("**/losses?*remove_node*", lambda route: route.fulfill(json=losses), times=1)
     with page.expect_event("dialog") as question:
         press(page, "Evict")
-    assert f"The last copy of {MARKUP} (5\xa0GiB) will be lost" in question.value.message
+    assert f'The last copy of {MARKUP} will be lost.\n"ci"' in question.value.message
     expect(view).to_contain_text("This Mac was removed from the cluster")
     expect(show(page, "Macs").locator(".mac")).to_have_count(2)
 

@@ -89,19 +89,19 @@ def tools_get_their_settings(page: Page) -> None:
     expect(page.get_by_text("ready", exact=True)).to_be_visible()
     drawn = page.evaluate(WITH_TWO_MODELS_AND_TLS)
     assert "pomona launch claude --model large" in drawn and "Root certificate" in drawn, drawn
-    chats = ("Claude Code", "Codex", "OpenCode", "Continue", "aider", "SDKs", "Zed", "VS Code", "Neovim with llama.vim")
+    chats = ("Codex", "OpenCode", "Continue", "aider", "SDKs", "Zed", "VS Code", "Neovim with llama.vim")
     expected = {tool: [ORIGIN, MODEL] for tool in chats} | {
         "Continue's completion": [ORIGIN, "alias qwen2.5-coder"],
         "VS Code with llama.vscode": [ORIGIN],
         "Neovim with minuet": [ORIGIN, "alias qwen2.5-coder"],
         "Xcode": [f"Port: {ORIGIN.rsplit(':', 1)[1]}"],
-        "Claude Code": [ORIGIN, f"pomona launch claude --model {MODEL}"],
         "Cursor": [MODEL, "cannot stay on your laptop"],
         "Open WebUI": [ORIGIN],
     }
     settings = page.get_by_role("region", name="Settings")
-    recipe = settings.locator("pre", has_text="ANTHROPIC_BASE_URL")
-    expect(settings.locator("pre", has_text="pomona launch claude")).to_be_visible()
+    expect(settings.locator("pre")).to_have_text([f"pomona launch claude --model {MODEL}"])
+    settings.get_by_role("combobox", name="Tool").select_option("Codex")
+    recipe = settings.locator("pre", has_text="base_url")
     expect(recipe).to_have_count(1)
     expect(recipe).to_be_hidden()
     for tool, texts in expected.items():
@@ -143,7 +143,6 @@ def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
     for context, output in ((8191, 1023), (32_000, 4000), (1_048_576, 32_000)):
         page.evaluate(WITH_CONTEXT, [context, output])
         for name, expected in {
-            "Claude Code": f'CONTEXT_TOKENS": "{context}", "CLAUDE_CODE_MAX_OUTPUT_TOKENS": "{output}",',
             "Codex": f"window = {context} model_auto_compact_token_limit = {context - output} ",
             "OpenCode": f'"m-8000": {{ "limit": {{ "context": {context}, "output": {output} }}',
             "Zed": f'"max_tokens": {context} }}',
@@ -157,8 +156,8 @@ def settings_have_the_context_and_the_teams_address(operator: Page) -> None:
     for name, texts in {
         "Xcode": [f"URL: {team}"],
         "aider": [f"{team}/v1 OPENAI_API_KEY=YOUR_KEY"],
-        "Codex": [f'base_url = "{team}/v1"', "no_proxy=192.0.2.1,", "codex --profile pomona"],
-        "Claude Code": [f"--url '{team}'", "Elsewhere", f'"ANTHROPIC_BASE_URL": "{team}"', 'TOKEN": "YOUR_KEY"'],
+        "Codex": [f'base_url = "{team}/v1"', "no_proxy=192.0.2.1,", "CODEX_HOME=~/.codex-pomona codex", "Elsewhere"],
+        "Claude Code": [f"--url '{team}'", "POMONA_API_KEY=YOUR_KEY", "invitation"],
     }.items():
         tool.select_option(name)
         for text in texts:

@@ -68,7 +68,16 @@ fn a_coordinator_that_was_removed_while_off_refuses_requests_and_becomes_a_node(
     STATUS.shows(&former, "has said that this machine's was removed");
     assert!(former.path("cluster/ca.key").exists() && former.path("coordinator/state.redb").exists());
 
+    let rows = former.path("blobs/coordinator/rows");
+    std::fs::create_dir_all(rows.parent().unwrap()).unwrap();
+    std::fs::write(&rows, "salaries").unwrap();
+    former.start_coordinator();
+    STATUS.shows(&former, REMOVAL_WARNING);
+    former.stop();
+    assert!(rows.exists(), "a notice alone deletes nothing");
+
     run(&mut former, &warning.command());
+    assert!(!rows.exists());
     former.start_up("echo");
     eventually("the machine is a plain node", SOON, || !former.path("cluster").exists());
     still_runs.goes(&second);

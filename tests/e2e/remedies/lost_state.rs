@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pomona_tests::batches::create_key;
+use pomona_tests::batches::{create_key, files_in};
 use pomona_tests::databases::{Loss, refused_start};
 use pomona_tests::{Machine, SOON, eventually, greedy, post_to};
 
@@ -55,6 +55,8 @@ fn a_coordinator_that_has_lost_its_databases_does_not_start_and_is_replaced() {
     let (has_joined, _, errors) = first.pomona(&join);
     assert!(!has_joined && errors.contains(&remedy[0]) && first.path("cluster/ca.key").exists(), "{errors}");
 
+    std::fs::create_dir_all(first.path("blobs/coordinator")).unwrap();
+    std::fs::write(first.path("blobs/coordinator/last-copy"), "salaries").unwrap();
     let mut second = second;
     run(&mut second, &remedy[0]);
     run(&mut first, &remedy[2]);
@@ -65,6 +67,11 @@ fn a_coordinator_that_has_lost_its_databases_does_not_start_and_is_replaced() {
     eventually("its node is the same", SOON, || has_connected(&first, "studio", &node));
     await_status("it refuses the revoked key", first.coordinator, &key, 401);
     await_status("its node refuses the revoked key", first.node, &key, 401);
+
+    let kept = files_in(&first, "").into_keys().find(|file| file.ends_with("last-copy")).unwrap();
+    assert!(kept.with_file_name("CACHEDIR.TAG").exists() && first.path("blobs/CACHEDIR.TAG").exists());
+    first.stop();
+    assert!(first.pomona(&["uninstall", "--yes"]).0 && !kept.exists());
 }
 
 #[test]

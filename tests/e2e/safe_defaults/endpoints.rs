@@ -1,10 +1,10 @@
-//! An endpoint on the network serves TLS, and only a Mac's owner lists its files and jobs.
+//! An endpoint on the network serves TLS, the team's port closes with the first key, and only a Mac's owner lists its files and jobs.
 
-use pomona_tests::batches::{Client, input};
+use pomona_tests::batches::{Client, create_key, input};
 use pomona_tests::lan::Lan;
 use pomona_tests::{MODEL, Machine, SOON, agent, eventually, get_from, greedy, post_to};
 
-use super::{follow, printed};
+use super::{admit, follow, office, printed};
 
 const ADDRESS: &str = "10.77.0.10";
 
@@ -90,5 +90,55 @@ fn without_a_key_only_the_owner_lists_files_and_jobs() {
         for path in ["/metrics", "/v1/batch/stats", "/v1/ready"] {
             assert!(!get_from(port, path).1.contains(&job[6..14]), "{path}");
         }
+    }
+}
+
+#[test]
+fn the_teams_port_needs_a_key_once_there_is_one_and_the_owners_commands_do_not() {
+    let mut office = office();
+    let [mini, rented] = [("mini", "rack"), ("hired", "rented")].map(|member| {
+        let machine = Machine::empty();
+        machine.pull_model();
+        admit(machine, &office, member, "echo")
+    });
+    let status =
+        |port: u16, key: &str| Client { port, key }.call("POST", "/v1/chat/completions", &greedy("Hi", 1)).0;
+    let (team, ports) = (office.coordinator, [office.coordinator, rented.node, mini.node]);
+    eventually("all ports are open", SOON, || ports.map(|port| status(port, "none")) == [200; 3]);
+
+    let key = create_key(&office, "ann", &[]);
+    let secret = std::fs::read_to_string(office.path("owner.secret")).unwrap();
+    assert_eq!(
+        ["", "none", &secret[1..], &key, &secret].map(|key| status(team, key)),
+        [401, 401, 401, 200, 200]
+    );
+    eventually("only the rack's own port stays open", SOON, || {
+        ports.map(|port| status(port, "none")) == [401, 401, 200]
+    });
+    let proxied = agent().get(format!("http://127.0.0.1:{team}/v1/models")).header("x-api-key", &secret);
+    assert_eq!(proxied.header("via", "proxy").call().unwrap().status(), 401);
+
+    std::fs::write(office.path("rows.csv"), "text\nHi\n").unwrap();
+    let job =
+        format!("batch run {} --prompt {{text}} --max-tokens 2 --out -", office.path("rows.csv").display());
+    for command in [&format!("run {MODEL} --max-tokens 2 Hi"), "list", &job, "batch list"] {
+        let (is_done, _, errors) = office.pomona(&Vec::from_iter(command.split(' ')));
+        assert!(is_done, "{command}: {errors}");
+    }
+    let (_, line, _) = office.pomona(&["launch", "codex", "--print"]);
+    assert!(line.contains("owner.secret") && !line.contains(&secret), "{line}");
+
+    office.json(&["key", "revoke", "ann"]);
+    for (setting, value, expected) in [
+        ("POMONA_PROXIES_NEED_KEYS", "true", [401, 200]),
+        ("POMONA_PROXIES_NEED_KEYS", "false", [200; 2]),
+        ("POMONA_REQUIRE_KEYS", "true", [401; 2]),
+    ] {
+        office.stop();
+        office.set(setting, value);
+        office.start_coordinator();
+        eventually(&format!("{setting}={value} holds"), SOON, || {
+            ["none", &secret].map(|key| status(team, key)) == expected
+        });
     }
 }

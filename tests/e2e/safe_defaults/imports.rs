@@ -1,6 +1,6 @@
 //! A model from a path reaches a rented Mac only by an operator's act, and an editor's code stays off rented Macs.
 
-use pomona_tests::{MODEL, Machine, ModelWeights, SOON, agent, eventually, greedy, post_to};
+use pomona_tests::{MODEL, Machine, ModelWeights, SOON, agent, eventually, get_from, greedy, post_to};
 use serde_json::Value;
 
 use super::{admit, follow, office, printed};
@@ -113,4 +113,31 @@ fn an_editor_whose_mac_stores_the_model_reaches_a_rented_mac_only_by_the_operato
 
     office.json(&["fallback", "set", "interactive=local,rack,laptop,rented,pause:5"]);
     eventually("it answers the editor", SOON, || is_answered_by_rented("/interactive/v1"));
+}
+
+#[test]
+fn a_rented_macs_own_port_offers_only_public_models() {
+    let [office, _laptop, rented, mini] = team();
+    // Another width, since equal weights would be public under both names.
+    let public = Machine::empty();
+    pomona_tests::model_folder::write_wide(&public.path("source"), 1, 64);
+    public.json(&["pull", public.path("source").to_str().unwrap(), "--name", "public"]);
+    public.publish("public");
+    let _public = admit(public, &office, ("other", "rack"), "echo");
+    let status = |port: u16, model: &str| {
+        let mut body = greedy("Hello", 2);
+        body["model"] = model.into();
+        post_to(port, "/v1/chat/completions", &body).0
+    };
+    let is_closed = || {
+        status(rented.node, IN_HOUSE) == 404
+            && post_to(rented.node, "/api/show", &serde_json::json!({ "model": IN_HOUSE })).0 == 404
+            && !get_from(rented.node, "/v1/models").1.contains(IN_HOUSE)
+    };
+    eventually("it answers from the public model", SOON, || status(rented.node, "public") == 200);
+    assert!(is_closed());
+
+    office.json(&["pull", IN_HOUSE, "--node", "hired"]);
+    assert!(stores(&rented) && is_closed());
+    eventually("the team's own ports answer", SOON, || status(mini.node, IN_HOUSE) == 200);
 }

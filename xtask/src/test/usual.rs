@@ -33,6 +33,8 @@ const LONG_TESTS: [(Group, &str); 11] = [
 pub(super) struct UsualTests<'a> {
     pub(super) tiers: Tiers,
     pub(super) selected: &'a TestSelection,
+    /// Keeps the first or the second half of the tests.
+    pub(super) half: Option<u8>,
     /// Adds the tests of `cargo xtask test full`.
     pub(super) is_full: bool,
 }
@@ -110,6 +112,11 @@ impl UsualTests<'_> {
         command.envs(tools.variables).env("OPENBLAS_NUM_THREADS", "1");
         if self.tiers == Tiers::First {
             command.args(FIRST_TIER_PROFILE);
+        }
+        if let Some(half) = self.half {
+            // A test's name decides its half, so a new test moves no other.
+            command.args(["--partition", &format!("hash:{half}/2")]);
+            report.skip("the other half of the second tier", "`cargo xtask test slow` runs both");
         }
         let tested = super::nextest::run("tests", &mut command, report);
 

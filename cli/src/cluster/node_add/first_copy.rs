@@ -8,7 +8,7 @@ use pomona_admin::models::{self as api, Pull, PullRequest, Stage};
 use pomona_admin::placement::{PLAN, PlannedModel};
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
-use pomona_common::{ModelName, ModelTask};
+use pomona_common::{MachineRole, ModelName, ModelTask};
 use pomona_decide::Replicas;
 
 use crate::client::admin;
@@ -54,13 +54,14 @@ pub(super) fn bring(config: &Config, node: &NodeStatus) -> anyhow::Result<Option
 }
 
 /// Models that the planner has placed there, then chat models, each by their last use. A number of replicas is
-/// the operator's choice, and gets no extra copy.
+/// the operator's choice, and gets no extra copy. So is whether a rented Mac gets a model that is not public.
 fn candidates<'a>(models: &'a [PlannedModel], status: &Status, node: &NodeStatus) -> Vec<&'a PlannedModel> {
     let hardware = fleet::hardware_of(node);
     let ranked = models.iter().filter_map(|model| {
         let (listed, policy) = (status.model(model.name.as_str())?, &model.policy);
         let is_allowed = policy.replicas.0 == Replicas::Everywhere
             && (policy.pools.is_empty() || policy.pools.contains(&node.role))
+            && (listed.is_public || node.role != MachineRole::Rented || !policy.pools.is_empty())
             && !listed.record.digests.is_adopted()
             && hardware.is_none_or(|hardware| hardware.fits(&listed.record));
         let is_planned = is_planned(model, node);
@@ -92,6 +93,7 @@ fn start(config: &Config, model: &PlannedModel, node: &NodeStatus) -> anyhow::Re
         nodes: vec![node.id.to_string()],
         pools: Vec::new(),
         dry_run: false,
+        ends_privacy: false,
     };
     admin::call(config, &api::PULL, [], &request)
 }
@@ -130,7 +132,6 @@ fn follow(config: &Config, pull: &Pull) -> anyhow::Result<Result<(), String>> {
 mod tests {
     use pomona_admin::placement::{Holder, Policy};
     use pomona_admin::status::ModelStatus;
-    use pomona_common::MachineRole;
 
     use super::*;
     use crate::inspect::status::fixtures;
@@ -181,5 +182,26 @@ mod tests {
 
         let names: Vec<_> = found.iter().map(|model| model.name.as_str()).collect();
         assert_eq!(names, ["planned", "recent", "old", "embedder"]);
+    }
+
+    #[test]
+    fn a_rented_mac_gets_a_model_that_is_not_public_only_if_a_pool_names_it() {
+        for (role, is_public, pool, is_chosen) in [
+            (MachineRole::Rented, false, None, false),
+            (MachineRole::Rented, false, Some(MachineRole::Rented), true),
+            (MachineRole::Rented, true, None, true),
+            (MachineRole::Rack, false, None, true),
+        ] {
+            let listed = ModelStatus { is_public, ..fixtures::model("model", 1, 8192) };
+            let mut models = [unplaced(&listed.record.name, 0)];
+            models[0].policy.pools.extend(pool);
+            let status = Status { models: vec![listed], ..Status::default() };
+            let node = NodeStatus { role, ..fixtures::node("mini", &[]) };
+            assert_eq!(
+                !candidates(&models, &status, &node).is_empty(),
+                is_chosen,
+                "{role} {is_public} {pool:?}"
+            );
+        }
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::layout::{CsvLayout, Layout, Row};
+use super::layout::{CUT_MARK, CsvLayout, Layout, Row};
 use super::object::Object;
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
@@ -127,7 +127,7 @@ impl<R: BufRead> Results<R> {
         let layout: Layout = serde_json::from_str(&lines.next().context(UNREADABLE)??).context(UNREADABLE)?;
         let properties = layout.properties.as_deref().unwrap_or_default();
         let mut sink = match &layout.csv {
-            Some(csv) => Sink::Csv(Box::new(begin_csv(csv, properties, out)?)),
+            Some(csv) => Sink::Csv(Box::new(CsvSink::begin(csv, properties, layout.allows_cut, out)?)),
             None => Sink::Jsonl(out),
         };
         let mut written = Written::default();
@@ -139,7 +139,7 @@ impl<R: BufRead> Results<R> {
                     Some(error.trim()).filter(|error| !error.is_empty()),
                 );
                 match &mut sink {
-                    Sink::Csv(writer) => writer.write_record(&row.cells)?,
+                    Sink::Csv(table) => table.write(row.cells)?,
                     Sink::Jsonl(out) => writeln!(out, "{}", row.cells.concat())?,
                 }
                 continue;
@@ -149,55 +149,90 @@ impl<R: BufRead> Results<R> {
             written.count(&format!("line {}", row.line), answer.error.as_deref());
             written.cut += u64::from(answer.is_cut && answer.error.is_none());
             match &mut sink {
-                Sink::Csv(writer) => {
-                    let (mut cells, added) = (row.cells, answer.cells(properties));
-                    let first = layout
-                        .csv
-                        .as_ref()
-                        .and_then(|csv| csv.answer_column)
-                        .unwrap_or(usize::MAX)
-                        .min(cells.len());
-                    cells.splice(first..cells.len().min(first + added.len()), added);
-                    writer.write_record(cells)?
+                Sink::Csv(table) => table.write_answered(row.cells, answer, properties)?,
+                Sink::Jsonl(out) => {
+                    writeln!(out, "{}", answer.appended_to(&row.cells.concat(), layout.allows_cut)?)?
                 }
-                Sink::Jsonl(out) => writeln!(out, "{}", answer.appended_to(&row.cells.concat())?)?,
             }
         }
-        if let Sink::Csv(writer) = &mut sink {
-            writer.flush()?;
+        if let Sink::Csv(table) = &mut sink {
+            table.writer.flush()?;
         }
         Ok(written)
     }
 }
 
 enum Sink<'a> {
-    Csv(Box<csv::Writer<&'a mut dyn Write>>),
+    Csv(Box<CsvSink<'a>>),
     Jsonl(&'a mut dyn Write),
 }
 
-fn begin_csv<'a>(
-    layout: &CsvLayout,
-    properties: &[String],
-    out: &'a mut dyn Write,
-) -> anyhow::Result<csv::Writer<&'a mut dyn Write>> {
-    let (line_end, terminator) =
-        if layout.has_crlf { ("\r\n", csv::Terminator::CRLF) } else { ("\n", csv::Terminator::Any(b'\n')) };
-    if layout.has_bom {
-        write!(out, "\u{feff}")?;
+struct CsvSink<'a> {
+    writer: csv::Writer<&'a mut dyn Write>,
+    columns: usize,
+    answer_column: usize,
+    cut_column: Option<usize>,
+}
+
+impl<'a> CsvSink<'a> {
+    /// Writes the header.
+    fn begin(
+        layout: &CsvLayout,
+        properties: &[String],
+        marks_cut: bool,
+        out: &'a mut dyn Write,
+    ) -> anyhow::Result<Self> {
+        let (line_end, terminator) = if layout.has_crlf {
+            ("\r\n", csv::Terminator::CRLF)
+        } else {
+            ("\n", csv::Terminator::Any(b'\n'))
+        };
+        if layout.has_bom {
+            write!(out, "\u{feff}")?;
+        }
+        if layout.has_sep_line {
+            write!(out, "sep={}{line_end}", char::from(layout.delimiter))?;
+        }
+
+        let mut header = layout.header.clone();
+        let mut append = |name: &str| {
+            let is_used = |name: &str| header.iter().any(|used| used.trim().eq_ignore_ascii_case(name));
+            let name = unused_name(name, is_used);
+            header.push(name);
+            header.len() - 1
+        };
+        for name in added_columns(properties).iter().filter(|_| layout.answer_column.is_none()) {
+            append(name);
+        }
+        let cut_column = layout.cut_column.or_else(|| marks_cut.then(|| append(CUT_MARK)));
+
+        let mut builder = csv::WriterBuilder::new();
+        let mut writer = builder.delimiter(layout.delimiter).terminator(terminator).from_writer(out);
+        writer.write_record(&header)?;
+        let answer_column = layout.answer_column.unwrap_or(layout.header.len());
+        Ok(Self { writer, columns: header.len(), answer_column, cut_column })
     }
-    if layout.has_sep_line {
-        write!(out, "sep={}{line_end}", char::from(layout.delimiter))?;
+
+    fn write_answered(
+        &mut self,
+        mut cells: Vec<String>,
+        answer: Answer,
+        properties: &[String],
+    ) -> csv::Result<()> {
+        cells.resize(self.columns, String::new());
+        if let Some(cell) = self.cut_column.and_then(|column| cells.get_mut(column)) {
+            *cell = if answer.is_cut { "true".to_owned() } else { String::new() };
+        }
+        for (cell, added) in cells.iter_mut().skip(self.answer_column).zip(answer.cells(properties)) {
+            *cell = added;
+        }
+        self.write(cells)
     }
-    let mut header = layout.header.clone();
-    for name in added_columns(properties).into_iter().filter(|_| layout.answer_column.is_none()) {
-        let name =
-            unused_name(&name, |name| header.iter().any(|used| used.trim().eq_ignore_ascii_case(name)));
-        header.push(name);
+
+    fn write(&mut self, mut cells: Vec<String>) -> csv::Result<()> {
+        cells.resize(self.columns, String::new());
+        self.writer.write_record(cells)
     }
-    let mut builder = csv::WriterBuilder::new();
-    let mut writer = builder.delimiter(layout.delimiter).terminator(terminator).from_writer(out);
-    writer.write_record(header)?;
-    Ok(writer)
 }
 
 /// The columns that a run adds to a CSV file, before they are numbered.
@@ -270,13 +305,14 @@ impl Answer {
         values.into_iter().map(guarded).collect()
     }
 
-    /// Adds two members to the text of an object.
-    fn appended_to(self, object: &str) -> anyhow::Result<String> {
+    /// Adds its members to the text of an object.
+    fn appended_to(self, object: &str, marks_cut: bool) -> anyhow::Result<String> {
         let names = Object::parse(object)?.names;
-        let [answer, error] =
-            ["answer", "error"].map(|name| unused_name(name, |name| names.iter().any(|used| used == name)));
+        let [answer, error, cut] = ["answer", "error", CUT_MARK]
+            .map(|name| unused_name(name, |name| names.iter().any(|used| used == name)));
         let open = object.trim().strip_suffix('}').unwrap_or(object);
         let comma = if names.is_empty() { "" } else { "," };
-        Ok(format!(r#"{open}{comma}"{answer}":{},"{error}":{}}}"#, self.value, Value::from(self.error)))
+        let cut = if marks_cut { format!(r#","{cut}":{}"#, self.is_cut) } else { String::new() };
+        Ok(format!(r#"{open}{comma}"{answer}":{},"{error}":{}{cut}}}"#, self.value, Value::from(self.error)))
     }
 }

@@ -4,13 +4,16 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The column or member that marks the answers which a limit has cut. Tables often have a `cut` of their own.
+pub(super) const CUT_MARK: &str = "answer_cut";
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Layout {
     /// `None` for JSONL.
     pub(super) csv: Option<CsvLayout>,
     /// The top-level properties of the schema, if there is one.
     pub(super) properties: Option<Vec<String>>,
-    /// Whether the user chose the length, so that a cut answer is no error.
+    /// Whether the user chose the length, so that a cut answer is no error, and gets the [`CUT_MARK`].
     pub(super) allows_cut: bool,
 }
 
@@ -24,6 +27,9 @@ pub(super) struct CsvLayout {
     /// The first of the columns with an earlier run's answer, which the new one replaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) answer_column: Option<usize>,
+    /// The column with an earlier run's [`CUT_MARK`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) cut_column: Option<usize>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -217,6 +217,7 @@ impl<W: Write> Conversion<'_, W> {
         let answer_column = answer_column.transpose()?;
         self.rows.append(&prompt.layout(Some(CsvLayout {
             answer_column,
+            cut_column: answer_column.and_then(|first| selection::cut_column(&header.row.cells, first)),
             header: header.row.cells.clone(),
             delimiter: header.delimiter,
             has_sep_line: header.has_sep_line,

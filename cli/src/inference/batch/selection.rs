@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 
+use super::layout::CUT_MARK;
 use super::object::Object;
 
 const NO_ANSWERS: &str = "--failed takes a file of answers that `pomona batch run` wrote";
@@ -28,13 +29,20 @@ pub(super) fn answer_columns(header: &[String], added: &[String]) -> anyhow::Res
     })
 }
 
+/// The position of the [`CUT_MARK`] that the run with these answers has written.
+pub(super) fn cut_column(header: &[String], answer_column: usize) -> Option<usize> {
+    position(header, &[CUT_MARK.to_owned()]).filter(|column| *column > answer_column)
+}
+
 /// A line of an earlier run without its answer, and the error that it had.
 pub(super) fn split_answer(object: &Object<'_>) -> anyhow::Result<(String, String)> {
     // Tools sort an object's members.
     let [answer, error] = ["answer", "error"].map(|name| position(&object.names, &[name.to_owned()]));
     let (answer, error) =
         answer.zip(error).with_context(|| format!("it lacks the members answer, error. {NO_ANSWERS}"))?;
-    Ok((object.without(&[answer, error]), object.text(error)?))
+    let cut = position(&object.names, &[CUT_MARK.to_owned()]);
+    let added = Vec::from_iter([answer, error].into_iter().chain(cut));
+    Ok((object.without(&added), object.text(error)?))
 }
 
 /// The latest run's are the last. A name that was taken got a number, as in `error_2`.

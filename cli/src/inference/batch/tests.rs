@@ -309,6 +309,30 @@ fn failed_rows_keep_their_place_and_formulas_stay_text() {
 }
 
 #[test]
+fn rows_that_a_limit_has_cut_are_marked_and_are_no_errors() {
+    let limited = |only_failed| Prompt { max_tokens: Some(1), ..selecting("{t}", None, None, only_failed) };
+    let (first, written) = answered(b"t\ncut\nwhole\nfail\n", &limited(false));
+    assert_eq!(first, "t,answer,error,answer_cut\ncut,cut,,true\nwhole,whole,,\nfail,,too long,\n");
+    assert_eq!((written.errors, written.cut), (1, 1));
+
+    // Only the failed row runs again, and its mark follows its new answer.
+    let (second, written) = answered(first.replace("fail", "cut").as_bytes(), &limited(true));
+    assert_eq!(second, "t,answer,error,answer_cut\ncut,cut,,true\nwhole,whole,,\ncut,cut,,true\n");
+    assert_eq!(written.cut, 1);
+    let unlimited = selecting("{t}", None, None, true);
+    let (out, _) = answered(b"t,answer,error,answer_cut,note\na,,late,true,n\n", &unlimited);
+    assert_eq!(out, "t,answer,error,answer_cut,note\na,a,,,n\n");
+    let (out, _) = answered(b"t,answer,error,note\na,a,,n\ncut,,late,m\n", &limited(true));
+    assert_eq!(out, "t,answer,error,note,answer_cut\na,a,,n,\ncut,cut,,m,true\n");
+
+    let (lines, _) = answered(b"{\"t\":\"cut\"}\n{\"t\":\"fail\"}\n", &limited(false));
+    let (lines, _) = answered(lines.replace("fail", "b").as_bytes(), &limited(true));
+    let marks = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["answer_cut"].clone());
+    assert_eq!(Vec::from_iter(marks), [true, false]);
+    assert!(!lines.contains("answer_cut_2"), "{lines}");
+}
+
+#[test]
 fn schema_properties_become_columns() {
     let wrapped = br#"{"name": "n", "schema": {"properties": {"topic": {}, "n": {}, "tags": {}}}}"#;
     let schema = requests::parse_schema(wrapped).unwrap();

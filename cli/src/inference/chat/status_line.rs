@@ -9,7 +9,7 @@ use pomona_common::protocol::prefill::PrefillProgress;
 
 use crate::terminal::format::{prefill, span};
 use crate::terminal::progress::Progress;
-use crate::terminal::tables;
+use crate::terminal::{inert, tables};
 
 const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
 /// Time between two lines on the same phase, where a line cannot be redrawn.
@@ -56,7 +56,7 @@ impl StatusLine {
             tables::inform("Thinking:");
             self.has_open_thoughts = true;
         }
-        let _ = write!(std::io::stderr(), "{piece}");
+        let _ = write!(std::io::stderr(), "{}", inert::for_stream(&std::io::stderr(), piece));
     }
 
     pub(super) fn show(&mut self, phase: Phase) {

@@ -52,17 +52,8 @@ pub(super) fn separate_claude(
     arguments: &[String],
     invocation: &mut Invocation,
 ) -> anyhow::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&config.state)?;
     let folder = std::path::absolute(config.state_folder().claude())?;
-    let script = format!("{}\nclaude_folder \"$@\"", claude::FOLDER_SCRIPT);
-    let mut shell = Command::new("/bin/sh");
-    let output = shell.args(["-c", &script, "sh"]).arg(&folder).args(arguments).output()?;
-    ensure!(
-        output.status.success(),
-        "cannot prepare {} for Claude Code: {}",
-        folder.display(),
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
+    prepare_folder(config, (claude::FOLDER_SCRIPT, "claude_folder"), &folder, arguments)?;
 
     if let Ok(plugins) = fs::read_link(folder.join("plugins"))
         && std::env::var_os(claude::PLUGINS_VARIABLE).is_none()
@@ -73,6 +64,32 @@ pub(super) fn separate_claude(
     invocation.variables.insert(claude::LOGINS_VARIABLE, logins.unwrap_or_default());
     invocation.variables.insert(claude::FOLDER_VARIABLE, folder.to_string_lossy().into_owned());
     Ok(())
+}
+
+/// Gives Codex a folder with the user's settings and its own conversations.
+pub(super) fn separate_codex(config: &Config, invocation: &mut Invocation) -> anyhow::Result<()> {
+    let folder = std::path::absolute(config.state_folder().codex())?;
+    let hook_state = prepare_folder(config, (codex::FOLDER_SCRIPT, "codex_folder"), &folder, &[])?;
+
+    let folder = folder.to_string_lossy().into_owned();
+    invocation.arguments.extend(codex::folder_arguments(&folder, hook_state.trim()));
+    invocation.variables.insert(codex::FOLDER_VARIABLE, folder);
+    Ok(())
+}
+
+/// Calls a script's function with an agent's folder and arguments, and returns what it prints.
+fn prepare_folder(
+    config: &Config,
+    (script, function): (&str, &str),
+    folder: &Path,
+    arguments: &[String],
+) -> anyhow::Result<String> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&config.state)?;
+    let script = format!("{script}\n{function} \"$@\"");
+    let output = Command::new("/bin/sh").args(["-c", &script, "sh"]).arg(folder).args(arguments).output()?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "cannot prepare {} for the agent: {}", folder.display(), errors.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Moves a `--settings` among the user's `arguments` into Pomona's, which it would otherwise replace.
@@ -143,6 +160,15 @@ fn remove_old_files(folder: &Path, now: SystemTime) {
 
 fn names_a_provider(settings: &str) -> bool {
     settings.parse::<toml::Table>().is_ok_and(|settings| settings.contains_key("model_provider"))
+}
+
+/// Gives OpenCode a database with its earlier conversations, at the first launch.
+pub(super) fn separate_opencode(program: &Path) -> anyhow::Result<()> {
+    let script = format!("{}\nopencode_database \"$1\"", opencode::DATABASE_SCRIPT);
+    let status =
+        Command::new("/bin/sh").args(["-c", &script, "sh"]).arg(program).stdin(Stdio::null()).status()?;
+    ensure!(status.success(), "OpenCode was not started");
+    Ok(())
 }
 
 /// `command` starts OpenCode with the invocation's variables, and no arguments.

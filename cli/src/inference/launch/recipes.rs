@@ -14,7 +14,11 @@ fn the_manual_has_the_settings_of_launch() {
     };
     let mut missing = Vec::new();
     for tool in Tool::ALL {
-        let Recipe { file, content, command } = tool.recipe(&target);
+        let trust = format!("\nexport {}=~/Downloads/pomona.crt", tool.root_variable());
+        assert!(MANUAL.contains(&trust), "clients.md lacks{trust}");
+        let Some(Recipe { file, content, command }) = tool.recipe(&target) else {
+            continue;
+        };
         let language = file.rsplit('.').next().unwrap();
         let text = format!(
             "`{file}`:\n\n```{language}\n{content}\n```\n\nStart it with:\n\n```sh\n{command}\n```\n"
@@ -24,8 +28,6 @@ fn the_manual_has_the_settings_of_launch() {
         if !section.split("\n## ").next().unwrap().contains(&text) {
             missing.push(format!("put this under {} in clients.md:\n{text}", tool.title()));
         }
-        let trust = format!("\nexport {}=~/Downloads/pomona.crt", tool.root_variable());
-        assert!(MANUAL.contains(&trust), "clients.md lacks{trust}");
     }
     assert!(missing.is_empty(), "{}", missing.join("\n"));
 }

@@ -14,7 +14,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use pomona_admin::attention::Severity;
-use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk, of_folder};
+use pomona_admin::attention::machines::{CERTIFICATE_LOW, low_disk, of_folder, of_unsaved_keys};
 use pomona_admin::shell_word;
 use pomona_common::StateFolder;
 use pomona_common::machine::selftest::FastPath;
@@ -123,10 +123,16 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
         all.extend(cluster(facts));
     }
     all.extend(processes::node_states(facts));
+    all.extend(unsaved_keys(facts));
     all.extend(attention::findings(facts));
     all.extend(facts.status.iter().flatten().flat_map(long_inputs::findings));
     all.extend(services(facts));
     all
+}
+
+fn unsaved_keys(facts: &Facts) -> Option<Finding> {
+    let item = of_unsaved_keys(facts.own.as_ref()?)?;
+    Some(finding(Level::Bad, "API keys", item.problem, item.remedy))
 }
 
 fn unknown_variable(note: &str) -> Finding {

@@ -46,6 +46,12 @@ pub(super) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
     let mut document = document(&found);
     if query.request.is_some() {
         document.tables.insert(1, Table::new("sampling", found.requests.iter().filter_map(sampling_row)));
+        let mut samplings = found.requests.iter().filter_map(|request| request.sampling.as_ref());
+        if samplings.any(|sampling| sampling.get("adds_index").is_some()) {
+            document.summary.push_str(
+                " This list had no seed. To repeat one answer, send its prompt alone, with the seed plus the answer's index.",
+            );
+        }
     }
     documents::write(document, &report.output, json, Format::Text)
 }

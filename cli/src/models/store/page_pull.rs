@@ -13,12 +13,14 @@ use pomona_node::pull::{Hit, Progress, PullError};
 use serde_json::json;
 
 use super::remote::{has_other_hub, wait_for_catalogue, with_download};
+use super::taken_name::{AcceptedName, confirm_name};
 use super::{hub, puller};
 use crate::client::admin;
 use crate::client::pulls::follow_pull;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
+use crate::models::losses::Consent;
 use crate::models::{fleet, hub_search};
 use crate::terminal::pull_bars::describe;
 use crate::terminal::tables;
@@ -36,10 +38,11 @@ enum Detour {
 /// The page has asked about what the name loses.
 pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Result<()> {
     let config = &running_config(&running_config(config, Part::Coordinator), Part::Node);
+    let accepted = confirm_name(config, model, Consent::Given)?;
     let downloader = Downloader::default();
     end_with_input(config.clone(), model.clone(), downloader.clone());
     let Some(node) = other_destination(config, model)? else {
-        return store_here(config, model).map(drop);
+        return store_here(config, model, accepted).map(drop);
     };
     let copy = PullRequest {
         model: model.clone(),
@@ -48,6 +51,7 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
         nodes: vec![node.clone()],
         pools: Vec::new(),
         dry_run: false,
+        ends_privacy: accepted.ends_privacy,
     };
     let download = with_download(config, &copy, model.as_str());
     // The lock keeps a cancellation from overtaking the start.
@@ -65,13 +69,13 @@ pub(crate) fn pull_for_page(config: &Config, model: &ModelName) -> anyhow::Resul
             }
         }
         Err(error) => match detour(&error) {
-            Some(Detour::StoreHere) => return store_here(config, model).map(drop),
+            Some(Detour::StoreHere) => return store_here(config, model, accepted).map(drop),
             Some(Detour::CopyFromHere) => {}
             None => return Err(error),
         },
     }
     // The destination has no way to this hub, so it copies the model from here.
-    wait_for_catalogue(config, &store_here(config, model)?)?;
+    wait_for_catalogue(config, &store_here(config, model, accepted)?)?;
     let pull = admin::call(config, &api::PULL, [], &copy)
         .with_context(|| format!("{model} is stored on this machine, but not copied to {node}"))?;
     outcome(&node, &follow(config, &pull)?)
@@ -124,12 +128,25 @@ fn other_destination(config: &Config, model: &ModelName) -> anyhow::Result<Optio
     Ok(member.filter(|member| !member.is_own).map(|member| member.name.clone()))
 }
 
-fn store_here(config: &Config, model: &ModelName) -> anyhow::Result<ModelRecord> {
+fn store_here(config: &Config, model: &ModelName, accepted: AcceptedName) -> anyhow::Result<ModelRecord> {
     let mut print = |Progress { file, done, total }| {
         tables::say(&json!(Stage::Downloading { file, done, total }).to_string());
     };
     let snapshot = hub().snapshot(&model.clone().into())?;
-    Ok(puller(config)?.pull(&snapshot, model, &mut print)?)
+    let mut puller = puller(config)?;
+    // The page asks before the download, when only the name is known.
+    puller.confirm_replacement = Some(Box::new(|old, new| {
+        if new.drops_adapter_of(old) {
+            let name = &new.name;
+            return Err(format!(
+                "{name} would lose its adapter: to accept that, run `pomona pull {name}` in a terminal"
+            ));
+        }
+        Ok(())
+    }));
+    let record = puller.pull(&snapshot, model, &mut print)?;
+    accepted.apply(config, &record)?;
+    Ok(record)
 }
 
 /// Prints the progress of a pull to one node, and returns its last stage.

@@ -27,15 +27,17 @@ pub(super) fn pull(
 ) -> anyhow::Result<()> {
     let source = Source::of_pull(config, arguments)?;
     let is_pool = |role: &MachineRole| arguments.pools.contains(&role.to_string());
+    let model = source.name(&arguments.source, arguments.name.as_deref())?;
+    let accepted = taken_name::confirm_name(config, &model, consent)?;
     let copy = PullRequest {
-        model: source.name(&arguments.source, arguments.name.as_deref())?,
+        model,
         source: None,
         token: None,
         nodes: arguments.nodes.clone(),
         pools: MachineRole::ALL.into_iter().filter(is_pool).collect(),
         dry_run: false,
+        ends_privacy: accepted.ends_privacy,
     };
-    taken_name::confirm_name(config, &copy.model, consent)?;
     // Only this machine adds an adapter.
     let is_from_hub = matches!(source, Source::Hub(_)) && arguments.adapter.is_none();
     let request = if is_from_hub && arguments.source.contains('/') {
@@ -47,7 +49,9 @@ pub(super) fn pull(
     let copy_from_here = || {
         // An import may take minutes, and a misspelt node must leave nothing behind.
         admin::call(config, &api::PULL, [], &PullRequest { dry_run: true, ..copy.clone() })?;
-        wait_for_catalogue(config, &source.store(config, &copy.model, (arguments, consent), progress)?)?;
+        let record = source.store(config, &copy.model, (arguments, consent), progress)?;
+        accepted.apply(config, &record)?;
+        wait_for_catalogue(config, &record)?;
         admin::call(config, &api::PULL, [], &copy)
     };
     let (pull, is_from_here) = match is_from_hub.then(|| admin::call(config, &api::PULL, [], &request)) {

@@ -210,6 +210,12 @@ fn remaining(copies: &Copies, was_any_removed: bool) -> String {
             [only] => format!("The last copy is on {only}."),
             nodes => format!("Copies remain on {}.", nodes.join(", ")),
         };
+        if !copies.unreadable.is_empty() {
+            text.push_str(&format!(
+                " It cannot be read on {}: see `pomona status`.",
+                copies.unreadable.join(", ")
+            ));
+        }
         if copies.is_replicated {
             text.push_str(" Its policy may copy it back: see `pomona model place`.");
         }
@@ -239,10 +245,7 @@ mod tests {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let said = |nodes, disconnected, in_catalogue| {
             let (nodes, disconnected) = (names(nodes), names(disconnected));
-            remaining(
-                &Copies { declining: Vec::new(), nodes, disconnected, in_catalogue, is_replicated: false },
-                true,
-            )
+            remaining(&Copies { nodes, disconnected, in_catalogue, ..Copies::default() }, true)
         };
         assert_eq!(said(&["a", "b"], &[], true), "Copies remain on a, b.");
         assert_eq!(said(&["a"], &[], true), "The last copy is on a.");

@@ -6,9 +6,9 @@ use pomona_admin::shell_word;
 use pomona_admin::status::STATUS;
 use pomona_cluster_config::Config;
 use pomona_common::{ModelName, ModelRecord};
-use pomona_node::pull::{PreviewConfig, Snapshot, template_warning};
+use pomona_node::pull::{Located, PreviewConfig, Snapshot, template_warning};
 use pomona_node::store::folder_of_name;
-use pomona_store::DecoderConfig;
+use pomona_store::{DecoderConfig, Modelfile};
 use serde_json::Value;
 
 use super::{STATUS_TIMEOUT, hub};
@@ -69,6 +69,26 @@ pub(super) fn of_ignored_files(models: &Path, name: &ModelName) {
     for (file, fault) in pomona_store::ignored_files(&folder_of_name(models, &name.next_version())) {
         tables::inform(&format!(
             "warning: {file} of {name} is not JSON ({fault}), so its settings are ignored: correct it, and pull again"
+        ));
+    }
+}
+
+/// Names what an import leaves out of a Modelfile.
+pub(super) fn of_modelfile(model: &Located) {
+    for sentence in model.modelfile.iter().flat_map(Modelfile::left_out) {
+        tables::inform(&format!("warning: {}", format::printable(sentence)));
+    }
+
+    let beside = if model.path.is_dir() {
+        model.path.join("Modelfile")
+    } else {
+        model.path.with_file_name("Modelfile")
+    };
+    if beside.is_file() {
+        tables::inform(&format!(
+            "warning: {} is left out, with its TEMPLATE. To get its SYSTEM, MESSAGE and PARAMETER lines, run `ollama \
+             create NAME` in that folder, and `pomona pull ollama:NAME`",
+            beside.display()
         ));
     }
 }

@@ -18,9 +18,9 @@ const MANUAL_PORT = "Port: 7710";
 const CONTEXT_ADVICE = /Replace 64000 [^.]*\./;
 /** The settings in the manual that hold a limit of tokens, each up to its number. */
 const LIMIT_SETTINGS = {
-  context: /(MAX_CONTEXT_TOKENS": "|model_context_window = |"context": |"max_tokens": )\d+/g,
+  context: /(model_context_window = |"context": |"max_tokens": )\d+/g,
   prompt: /(auto_compact_token_limit = |"maxInputTokens": )\d+/g,
-  output: /(MAX_OUTPUT_TOKENS": "|"output": |"maxOutputTokens": )\d+/g,
+  output: /("output": |"maxOutputTokens": )\d+/g,
 };
 const THIS_MACHINE = "This Mac";
 const OTHER_MACHINE = "Another machine";
@@ -114,7 +114,7 @@ function settings({ models, declined, contexts, output_limits }, own, teamUrl) {
       ? [
         hint(target.isLocal ? "This starts it in a terminal:" : "Where Pomona is installed, this starts it:"),
         copyable(launchLine(agent, model, target), `the command that starts ${name}`),
-        h(
+        !code ? hint(note) : h(
           "details",
           { class: "recipe" },
           h("summary", {}, `${target.isLocal ? "Without that command" : "Elsewhere"}, save these settings`),

@@ -30,6 +30,9 @@ pub struct Access {
     /// Whether the cluster has or had a key. It is never cleared: revoking the last key must not open a tunnel to all.
     has_known_key: Arc<AtomicBool>,
     proxies_need_keys: bool,
+    /// Set at the team's port, where a proxy need not mark its requests.
+    is_teams: bool,
+    admits_owner: bool,
     shows_schemas: bool,
     tenancy: Arc<Mutex<Tenancy>>,
     /// Web pages that may ask.
@@ -77,6 +80,8 @@ impl Access {
             required: Arc::new(required.into()),
             has_known_key: Arc::default(),
             proxies_need_keys: true,
+            is_teams: false,
+            admits_owner: false,
             shows_schemas: true,
             tenancy: Arc::default(),
             origins: Arc::new([]),
@@ -106,6 +111,21 @@ impl Access {
     pub fn with_proxies_need_keys(mut self, need_keys: bool) -> Self {
         self.proxies_need_keys = need_keys;
         self
+    }
+
+    /// Makes this the team's port, where every request may be a proxy's. With `admits_owner`, the state folder's
+    /// [secret](super::owner::owner_secret) takes the place of a key.
+    #[must_use]
+    pub fn for_team(mut self, admits_owner: bool) -> Self {
+        (self.is_teams, self.admits_owner) = (true, admits_owner);
+        self
+    }
+
+    /// The tokens of a request that may be the owner's secret. A request with one of the cluster's keys goes by that key.
+    pub(crate) fn claims_of_owner(&self, headers: &HeaderMap) -> Vec<String> {
+        let shown = shown_tokens(headers);
+        let may_be_owner = self.admits_owner && shown.clone().all(|token| !token.starts_with(PREFIX));
+        shown.filter(|_| may_be_owner).map(str::to_owned).collect()
     }
 
     /// With `false`, the schema of an answer only restricts its tokens, and stays out of the prompt.
@@ -146,6 +166,7 @@ impl Access {
     /// Whether every request needs a key.
     pub fn is_required(&self) -> bool {
         self.required.load(Ordering::SeqCst)
+            || (self.is_teams && self.proxies_need_keys && self.has_known_key())
     }
 
     /// Call it before the endpoint begins to listen on another address.
@@ -207,13 +228,7 @@ impl Access {
     /// Authenticates by `Authorization: Bearer` or `x-api-key`; some clients send both, of which one is ours. Where no
     /// key is required, other keys are ignored: many clients send one.
     pub(crate) fn caller(&self, headers: &HeaderMap) -> Result<Caller, Denied> {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        let bearer = text("authorization").and_then(|value| {
-            let (scheme, key) = value.split_once(' ')?;
-            scheme.eq_ignore_ascii_case("bearer").then_some(key.trim())
-        });
-        let shown = [bearer, text("x-api-key").map(str::trim)];
-        let mut shown = shown.into_iter().flatten().filter(|shown| !shown.is_empty());
+        let mut shown = shown_tokens(headers);
         let ours = shown.clone().find(|shown| shown.starts_with(PREFIX));
         let Some(ours) = ours else {
             return match shown.next() {
@@ -246,6 +261,15 @@ impl Access {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock()
     }
+}
+
+fn shown_tokens(headers: &HeaderMap) -> impl Iterator<Item = &str> + Clone {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let bearer = text("authorization").and_then(|value| {
+        let (scheme, key) = value.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then_some(key.trim())
+    });
+    [bearer, text("x-api-key").map(str::trim)].into_iter().flatten().filter(|shown| !shown.is_empty())
 }
 
 impl Caller {

@@ -2,6 +2,7 @@
 //! a machine reaches its loopback ports.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::{fs, io};
 
 use pomona_common::{StateFolder, durable};
@@ -9,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 use super::operators::random_secret;
 
-/// The request header with the [secret](owner_secret).
+/// The request header with the [secret](owner_secret), for lists of jobs. The team's port also takes the secret as a key.
 pub const OWNER_HEADER: &str = "x-pomona-owner";
 
 /// Reads the secret of a state folder, and draws it if there is none.
@@ -25,9 +26,13 @@ pub fn owner_secret(state: &Path) -> io::Result<String> {
     Ok(secret)
 }
 
-/// Compares digests, so that the time tells nothing about the secret.
-pub(crate) fn is_owners(state: &Path, shown: &[u8]) -> bool {
-    stored(state).is_some_and(|secret| Sha256::digest(secret) == Sha256::digest(shown))
+/// Whether one of these tokens is the secret. Compares digests, so that the time tells nothing about the secret.
+pub(crate) async fn has_secret(state: Arc<Path>, shown: Vec<String>) -> bool {
+    if shown.is_empty() {
+        return false;
+    }
+    let secret = tokio::task::spawn_blocking(move || stored(&state)).await.ok().flatten();
+    secret.is_some_and(|secret| shown.iter().any(|token| Sha256::digest(token) == Sha256::digest(&secret)))
 }
 
 fn stored(state: &Path) -> Option<String> {

@@ -18,7 +18,7 @@ use pomona_common::{BatchOwner, limits};
 
 use crate::access::Caller;
 use crate::access::operators::Operator;
-use crate::access::owner::{OWNER_HEADER, is_owners};
+use crate::access::owner::{OWNER_HEADER, has_secret};
 use crate::backend::Backend;
 use crate::http::error::{Dialect, ErrorReply};
 use crate::http::server::OverTls;
@@ -63,15 +63,8 @@ async fn may_list(
     request: Request,
     next: Next,
 ) -> Response<Body> {
-    let is_allowed = match request.headers().get(OWNER_HEADER).cloned() {
-        _ if caller.key().is_some() || operator.is_some() => true,
-        Some(shown) => {
-            let check = tokio::task::spawn_blocking(move || is_owners(&state, shown.as_bytes()));
-            check.await.unwrap_or(false)
-        }
-        None => false,
-    };
-    if is_allowed {
+    let shown = request.headers().get(OWNER_HEADER).and_then(|value| Some(value.to_str().ok()?.to_owned()));
+    if caller.key().is_some() || operator.is_some() || has_secret(state, Vec::from_iter(shown)).await {
         return next.run(request).await;
     }
     let dialect = Dialect::of_path(&format!("/v1{}", request.uri().path()));

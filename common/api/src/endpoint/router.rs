@@ -15,6 +15,7 @@ use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 
 use crate::access::Caller;
 use crate::access::operators::{Operator, claimed_session};
+use crate::access::owner::has_secret;
 use crate::access::proxy_marks::is_direct;
 use crate::backend::default_model::with_aliased_models;
 use crate::backend::{Backend, origin_of};
@@ -136,6 +137,9 @@ async fn identify<B: Backend>(
         Ok(Some(file)) => Operator::of_session(file).await.map(Some),
         unread => unread.map(|_| None),
     };
+    let may_be_owner = is_direct(&request) && backend.access().is_required();
+    let claims = may_be_owner.then(|| backend.access().claims_of_owner(request.headers()));
+    let is_owner = has_secret(state, claims.unwrap_or_default()).await;
     let path = request.uri().path();
     if let Some(suspension) = backend.suspension().filter(|_| !matches!(path, "/healthz" | "/health")) {
         let text = format!("{suspension}: ask your operator for the team's new URL");
@@ -148,7 +152,7 @@ async fn identify<B: Backend>(
         Err(_) if is_open(path) => None,
         Err(refusal) => return refusal.into_response(),
     };
-    let caller = if operator.is_some() || is_open(path) {
+    let caller = if operator.is_some() || is_owner || is_open(path) {
         Ok(Caller::default())
     } else {
         backend.access().caller_of(path, request.headers())
@@ -215,9 +219,9 @@ async fn guard<B: Backend>(State(backend): State<Arc<B>>, request: Request, next
             request.uri(),
             StatusCode::FORBIDDEN,
             "host_not_allowed",
-            "this endpoint accepts only localhost unless it asks for API keys: create one with `pomona key create NAME`; \
-             then have a proxy or tunnel send `X-Forwarded-For`, or run `pomona config set security.require_keys true` \
-             and restart; without a proxy, run `pomona listen --http`",
+            "this endpoint accepts only localhost unless it asks for API keys: create one with `pomona key create NAME`. \
+             At a node's own port, also have the proxy or tunnel send `X-Forwarded-For`, or run `pomona config set \
+             security.require_keys true` and restart; without a proxy, run `pomona listen --http`",
         );
     }
     let is_allowed = |origin: &str| backend.access().origins().iter().any(|allowed| allowed == origin);

@@ -110,7 +110,6 @@ pub const ROUTES: &[RouteRow] = &[
     row("GET", "/page/admin/losses", OPERATOR, "none"),
     row("GET", "/page/admin/nodes/{node}/batches", OPERATOR, "none"),
     row("GET", "/page/admin/nodes/{node}/history/{series}/{span_s}", OPERATOR, "none"),
-    row("GET", "/page/admin/nodes/{node}/last-copies", OPERATOR, "none"),
     row("GET", "/page/admin/plan", OPERATOR, "none"),
     row("GET", "/page/admin/plan/explain/{*id}", OPERATOR, "none"),
     row("GET", "/page/admin/presence", OPERATOR, "none"),

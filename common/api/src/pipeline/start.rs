@@ -125,8 +125,9 @@ impl Start<'_> {
             let for_clouds = text.clone().and_then(|text| self.check_clouds(prompt).map(|()| text));
 
             for choice in 0..self.prepared.request.choices {
-                // Answers to one prompt differ; the first of them is the one that `n = 1` would give.
-                let seed = seed.wrapping_add(u64::from(choice));
+                // A client's seed gives each prompt the answers that it would get alone. Otherwise all answers differ.
+                let step = if self.prepared.request.seeded { u64::from(choice) } else { plans.len() as u64 };
+                let seed = seed.wrapping_add(step);
                 let is_charged = choice == 0 || self.prepared.request.scores_prompt();
                 plans.push(AnswerPlan {
                     work: self.work(self.task(text.as_ref().ok()), prompt, plans.len() as u32, seed),
@@ -188,8 +189,10 @@ impl Start<'_> {
             slo: backend.slo(self.class.0),
             line: self.caller.line(),
             fingerprint: self.prepared.fingerprint.clone(),
-            sampling: first
-                .map(|plan| SamplingRecord::of(&plan.work, request.effort.clone().or_else(default_effort))),
+            sampling: first.map(|plan| {
+                let effort = request.effort.clone().or_else(default_effort);
+                SamplingRecord::of(&plan.work, effort, !request.seeded && resolved.prompts.len() > 1)
+            }),
         }
     }
 

@@ -57,6 +57,8 @@ pub struct NodeInventory {
     pub disk_free: Option<u64>,
     /// Whether the node cannot use the folder of its models, as while an external disk is away.
     pub lacks_folder: bool,
+    /// See [`NodeFacts::unreadable`].
+    pub unreadable: BTreeSet<ModelName>,
     /// Whether the node runs a version that cannot open a model with an adapter.
     pub lacks_adapters: bool,
     /// Whether the node's self-test has found wrong values in a block that every model uses. Other wrong blocks show as
@@ -127,6 +129,15 @@ pub struct NodeSessionView<'a> {
 }
 
 impl NodeInventory {
+    /// Whether the node has a copy that it can read. It goes on listing one that it cannot, which may still be loaded.
+    pub(crate) fn keeps(&self, model: &ModelRecord) -> bool {
+        self.can_read(&model.name) && self.stored.iter().any(|own| own.is_same_version(model))
+    }
+
+    pub(crate) fn can_read(&self, model: &ModelName) -> bool {
+        !self.lacks_folder && !self.unreadable.contains(model)
+    }
+
     pub fn is_too_old_for(&self, model: &ModelRecord) -> bool {
         self.lacks_adapters && model.digests.has_adapter()
     }
@@ -178,6 +189,7 @@ impl NodeInventory {
             disk_free: session.disk_free,
             lacks_adapters: !facts.applies_adapters,
             lacks_folder: facts.folder_problem.is_some(),
+            unreadable: facts.unreadable.clone(),
             unpublished: facts.unpublished.clone(),
             computes_wrongly: facts
                 .selftest_problem

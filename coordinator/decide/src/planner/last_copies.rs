@@ -2,8 +2,8 @@
 //!
 //! Saving a last copy needs only disk space, so the transfer is not part of the placement plan; the planner loads the
 //! model on the destination afterwards if it fits. Every coordinator derives the same destinations from the nodes'
-//! status reports, so no state is stored. A copy is not considered safe on a node that is disconnected or serves only
-//! its owner. A disconnected node's disk contents are unknown, so the models assigned to it are assumed to be stored
+//! status reports, so no state is stored. A copy is not considered safe on a node that is disconnected, cannot read it, or
+//! serves only its owner. A disconnected node's disk contents are unknown, so the models assigned to it are assumed to be stored
 //! there.
 
 use std::collections::BTreeMap;
@@ -118,8 +118,11 @@ fn perhaps_only_on<'a>(
     node: NodeId,
 ) -> impl Iterator<Item = LastCopy> + 'a {
     let is_known = |model: &ModelRecord| {
-        let is_stored = inventory.values().flat_map(|other| &other.stored).any(|own| own.name == model.name);
-        is_stored || state.plan.nodes.values().any(|target| target.models.contains_key(&model.name))
+        let can_read = |id: &NodeId| inventory.get(id).is_none_or(|other| other.can_read(&model.name));
+        let storing =
+            inventory.iter().filter(|(_, other)| other.stored.iter().any(|own| own.name == model.name));
+        let planned = state.plan.nodes.keys().filter(|id| state.is_planned_on(&model.name, **id));
+        storing.map(|(id, _)| id).chain(planned).any(can_read)
     };
     let unknown =
         state.catalogue.values().filter(move |model| !model.digests.is_adopted() && !is_known(model));
@@ -135,8 +138,7 @@ fn perhaps_only_on<'a>(
 }
 
 fn is_stored_for_team(inventory: &Inventory, model: &ModelRecord) -> bool {
-    let serving = inventory.values().filter(|node| node.audience.is_team());
-    serving.flat_map(|node| &node.stored).any(|own| own.is_same_version(model))
+    inventory.values().any(|node| node.audience.is_team() && node.keeps(model))
 }
 
 /// Whether a node is draining, or its lease ends so soon that copying its models has to start now.
@@ -169,11 +171,12 @@ fn find(state: &ClusterState, inventory: &Inventory, also: Option<NodeId>, now_s
     let mut copies = Vec::new();
     // An external server, such as Ollama, manages its own weights.
     for model in state.catalogue.values().filter(|model| !model.digests.is_adopted()) {
-        let sources: Vec<NodeId> =
-            departing.iter().filter(|site| site.stores_same(model)).map(|site| site.id).collect();
-        let is_offered = departing.iter().any(|site| site.stores_same(model) && site.node.audience.is_team());
+        // `perhaps_only_on` has the models of a node without its folder.
+        let holders = departing.iter().filter(|site| site.stores_same(model) && !site.node.lacks_folder);
+        let sources: Vec<NodeId> = holders.clone().map(|site| site.id).collect();
+        let is_offered = holders.clone().any(|site| site.node.audience.is_team());
         let mut keepers =
-            remaining.iter().filter(|site| site.stores_same(model) && !site.is_barred_from(model));
+            remaining.iter().filter(|site| site.node.keeps(model) && !site.is_barred_from(model));
         // If the departing nodes did not share the model either, any remaining copy is as good as theirs.
         let is_safe = keepers.any(|site| site.node.audience.is_team() || !is_offered);
         if sources.is_empty() || is_safe {
@@ -214,6 +217,7 @@ fn choose(
         let queued = assigned.get(&site.id).copied().unwrap_or(0);
         match site.could_store(model, queued) {
             _ if !site.node.audience.is_team() => rejections.push((site, Rejected::Declines)),
+            _ if !site.node.can_read(&model.name) => rejections.push((site, Rejected::NoFolder)),
             Ok(()) => candidates.push((Suitability::of(site, model, &policy, queued), site)),
             Err(rejected) => rejections.push((site, rejected)),
         }

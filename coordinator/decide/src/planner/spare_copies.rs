@@ -116,7 +116,7 @@ fn is_reliable_holder(
     // A rented Mac deletes its models when its lease ends.
     let is_own =
         state.nodes.get(&id).is_some_and(|record| record.approved && record.role != MachineRole::Rented);
-    node.stored.iter().any(|own| own.is_same_version(model))
+    node.keeps(model)
         // After a failed load, the node's files may be damaged.
         && !node.failed.contains(&model.name)
         && !node.report_age.is_late()

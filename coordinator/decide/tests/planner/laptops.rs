@@ -137,6 +137,25 @@ fn a_model_that_only_an_absent_disk_may_have_is_a_last_copy() {
 }
 
 #[test]
+fn a_listed_copy_that_cannot_be_read_saves_no_model() {
+    for (lacks_folder, is_unreadable) in [(false, false), (true, false), (false, true)] {
+        let mut world = World::new(&[4]);
+        world.add(1, Rack, 64, [0]);
+        world.add(2, Rack, 64, [0]);
+        let second = world.reported(2);
+        second.lacks_folder = lacks_folder;
+        second.unreadable.extend(is_unreadable.then(|| name(0)));
+
+        let (state, inventory, is_lost) = (&world.state, &world.inventory, lacks_folder || is_unreadable);
+        let spare = pomona_decide::planner::spare_copy(state, inventory, (node(1), &name(0)), 0, world.now_s);
+        assert_eq!(spare.is_err(), is_lost, "{lacks_folder} {is_unreadable}");
+        let on = |i| pomona_decide::planner::last_copies_on(state, inventory, node(i), world.now_s);
+        assert_eq!(on(1).len(), usize::from(is_lost));
+        assert!(on(1).iter().all(|copy| copy.destinations.is_empty()) && on(2).is_empty());
+    }
+}
+
+#[test]
 fn a_switch_counts_no_memory_of_a_dormant_model_as_freed() {
     for (is_dormant, does_switch) in [(false, true), (true, false)] {
         let mut world = World::new(&[8, 8]);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_admin::batches::ListedJob;
-use pomona_admin::losses::{Loss, LossKind};
+use pomona_admin::losses::{Loss, LossKind, of_successor};
 use pomona_admin::models::Copies;
 use pomona_admin::{shell_word, some_of};
 use pomona_api::KeyModels;
@@ -12,6 +12,8 @@ use pomona_common::policy::alias::DEFAULT_ALIAS;
 use pomona_common::policy::key::KeyTerms;
 use pomona_common::{AliasPattern, Aliases, MachineRole, ModelName, SamplingOverrides};
 use pomona_decide::ClusterState;
+
+use crate::nodes::private_names::former_model;
 
 pub(super) struct Cluster<'a> {
     pub(super) state: &'a ClusterState,
@@ -50,6 +52,8 @@ impl Cluster<'_> {
             None => {
                 let mut losses = vec![Loss::new(LossKind::Aliases, without_model(name))];
                 losses.extend(privacy_loss(self.state, name, &from, None));
+                let is_limited = |terms: &KeyTerms| terms.models.iter().any(|own| own.as_str() == name);
+                losses.extend(self.keys(is_limited, &format!("are limited to {name}, and lose it")));
                 losses.extend(self.jobs_of(&from, Some(&after)));
                 losses.retain(|_| self.state.catalogue.contains_key(&from));
                 losses
@@ -69,7 +73,7 @@ impl Cluster<'_> {
             return losses;
         }
         let text = format!(
-            "Clients that ask for {model} get this model instead of {from}, because it hides the alias."
+            "Clients that ask for {model} get this model instead of {from}, because it takes that name."
         );
         losses.extend(self.of_move(name, (&from, model), &aliases));
         losses.retain(|loss| loss.kind != LossKind::Keys);
@@ -106,10 +110,7 @@ impl Cluster<'_> {
             let text = format!("Clients that ask for {} get the other model too.", some_of(&aliases));
             losses.push(Loss::new(LossKind::Aliases, text));
         }
-        losses.extend(self.keys(
-            |terms| terms.models.contains(model),
-            &format!("are limited to {model}, and get the other model"),
-        ));
+        losses.extend(self.keys_limited_to(model, "get the other model"));
         if self.overrides(model) != Default::default() {
             let text = format!(
                 "The overrides of {model} apply to the other model: see `pomona model sampling {model}`."
@@ -127,15 +128,27 @@ impl Cluster<'_> {
             |node: &String| removal.cleared.as_ref().is_none_or(|cleared| cleared.contains(node));
         let (deleted, remaining): (Vec<String>, Vec<String>) =
             copies.nodes.iter().cloned().partition(is_cleared);
+        let (unreadable, readable): (Vec<String>, Vec<String>) =
+            remaining.into_iter().partition(|node| copies.unreadable.contains(node));
         let serves_team = |node: &String| !copies.declining.contains(node);
-        if !remaining.is_empty() {
+        if !readable.is_empty() {
             let text = format!(
                 "This deletes the last copy of {model} that the team can use. It is also on {}, where `node.share` \
                  declines other people's requests.",
-                some_of(&remaining)
+                some_of(&readable)
             );
-            let is_last = deleted.iter().any(serves_team) && !remaining.iter().any(serves_team);
+            let is_last = deleted.iter().any(serves_team) && !readable.iter().any(serves_team);
             return Vec::from_iter(is_last.then(|| Loss::new(LossKind::Copies, text)));
+        }
+        if !unreadable.is_empty() {
+            let text = format!(
+                "This deletes the last readable copy of {model}. The copy on {} cannot be read: see `pomona status`.",
+                some_of(&unreadable)
+            );
+            let mut losses = vec![Loss::new(LossKind::Copies, text)];
+            losses.extend(self.of_stranded(model));
+            losses.retain(|_| removal.has_own_copy || !deleted.is_empty());
+            return losses;
         }
 
         let mut losses = Vec::new();
@@ -164,6 +177,21 @@ impl Cluster<'_> {
         losses
     }
 
+    /// What is lost with a model that stays in the catalogue without a copy, as after the removal of its only Mac.
+    pub(super) fn of_stranded(&self, model: &ModelName) -> Vec<Loss> {
+        let without_answer = |alias: String| {
+            let text = format!(
+                "Clients that ask for {alias} lose {model}: `pomona model alias {} MODEL` gives them another model.",
+                shell_word(&alias)
+            );
+            Loss::new(LossKind::Aliases, text)
+        };
+        let mut losses = Vec::from_iter(self.aliases_of(model).into_iter().map(without_answer));
+        losses.extend(self.keys_limited_to(model, "lose it"));
+        losses.extend(self.jobs_of(model, None));
+        losses
+    }
+
     /// What becomes of the names that lead to a model which leaves the catalogue.
     fn of_names_without(&self, model: &ModelName) -> Vec<Loss> {
         let mut losses = Vec::new();
@@ -181,14 +209,12 @@ impl Cluster<'_> {
             }
             None => {}
         }
-        if aliases.named(model.as_str()).is_none_or(|to| to == model) {
-            losses.extend(
-                self.keys(
-                    |terms| terms.models.contains(model),
-                    &format!("are limited to {model}, and lose it"),
-                ),
-            );
-        }
+        // A key that names the model follows an alias of that name.
+        let has_successor = aliases.named(model.as_str()).is_some_and(|to| to != model);
+        let loses_it = |terms: &KeyTerms| {
+            self.is_limited_to(terms, model) && !(has_successor && terms.models.contains(model))
+        };
+        losses.extend(self.keys(loses_it, &format!("are limited to {model} or its aliases, and lose it")));
         losses
     }
 
@@ -224,6 +250,8 @@ impl Cluster<'_> {
                 format!("The overrides of {from} do not apply to {to}: see `pomona model sampling {from}`.");
             losses.push(Loss::new(LossKind::Overrides, text));
         }
+        let records = self.state.catalogue.get(from).zip(self.state.catalogue.get(to));
+        losses.extend(records.and_then(|(old, new)| of_successor(name, old, new)));
         losses.extend(self.of_abilities(from, to));
         losses.extend(self.jobs_of(from, Some(after)));
         losses
@@ -252,6 +280,16 @@ impl Cluster<'_> {
 
     fn allows(&self, terms: &KeyTerms, aliases: &Aliases, model: &ModelName) -> bool {
         KeyModels::with_aliases(terms, aliases, |name| self.state.catalogue.contains_key(name)).allow(model)
+    }
+
+    /// Whether a key's list of models names this one, or an alias of it.
+    fn is_limited_to(&self, terms: &KeyTerms, model: &ModelName) -> bool {
+        !terms.models.is_empty() && self.allows(terms, &self.state.aliases.in_force(), model)
+    }
+
+    fn keys_limited_to(&self, model: &ModelName, effect: &str) -> Option<Loss> {
+        let effect = format!("are limited to {model} or its aliases, and {effect}");
+        self.keys(|terms| self.is_limited_to(terms, model), &effect)
     }
 
     fn aliases_of(&self, model: &ModelName) -> Vec<String> {
@@ -309,18 +347,6 @@ pub(in crate::admin) fn privacy_lost_with(state: &ClusterState, after: &Aliases)
         let is_change = to.is_some() || state.catalogue.contains_key(&from);
         privacy_loss(state, alias.as_str(), &from, to).filter(|_| is_change)
     })
-}
-
-/// The model that clients have meant by a name which no model has. The alias `*` covers every new name, which says
-/// nothing of clients. A removed model's name keeps its mark of privacy.
-fn former_model(state: &ClusterState, aliases: &Aliases, name: &str) -> Option<ModelName> {
-    if state.catalogue.keys().any(|model| model.as_str() == name) {
-        return None;
-    }
-    let mut specific = aliases.clone();
-    specific.models.retain(|alias, _| alias.as_str() != "*" || name == "*");
-    let removed = || state.clouds.private.iter().find(|model| model.as_str().eq_ignore_ascii_case(name));
-    specific.find(name).or_else(removed).cloned()
 }
 
 /// Without a model, only `default` still answers: with one that the endpoint chooses.

@@ -70,7 +70,7 @@ fn copies(nodes: &[&str], declining: &[&str], disconnected: &[&str]) -> Copies {
         nodes: names(nodes),
         declining: names(declining),
         disconnected: names(disconnected),
-        is_replicated: false,
+        ..Copies::default()
     }
 }
 
@@ -191,4 +191,50 @@ fn a_replacement_names_what_leads_to_the_model() {
     let losses = cluster(&state).of_replacement(&name("v1"), &copies(&["laptop-7"], &[], &["mini-2"]));
     let text: String = losses.into_iter().map(|loss| loss.text).collect();
     assert!(["laptop-7", "mini-2", "support", "limited"].iter().all(|word| text.contains(word)), "{text}");
+}
+
+#[test]
+fn a_key_that_is_limited_to_an_alias_is_named_wherever_the_alias_loses_its_model() {
+    let mut state = state(&[("fast", "v1"), ("other", "v2")]);
+    add_key(&mut state, "unaffected", "other");
+    let lists = |state: &ClusterState| {
+        let only = copies(&["a"], &[], &[]);
+        [
+            of_alias(state, "fast", None),
+            of_removal(state, None, &only),
+            kinds(cluster(state).of_replacement(&name("v1"), &only)),
+            kinds(cluster(state).of_stranded(&name("v1"))),
+        ]
+        .map(|losses| losses.contains(&Keys))
+    };
+    assert_eq!(lists(&state), [false; 4]);
+    add_key(&mut state, "limited", "fast");
+    assert_eq!(lists(&state), [true; 4]);
+}
+
+#[test]
+fn a_copy_that_cannot_be_read_does_not_remain() {
+    let state = state(&[("fast", "v1")]);
+    let with_fault = Copies { unreadable: vec!["b".to_owned()], ..copies(&["a", "b"], &[], &[]) };
+    assert_eq!(of_removal(&state, Some("a"), &with_fault), [LossKind::Copies, LossKind::Aliases]);
+    assert_eq!(of_removal(&state, Some("b"), &with_fault), []);
+}
+
+#[test]
+fn an_alias_that_moves_loses_its_vectors_or_its_adapter() {
+    let embedder = |digest| ModelDigests::of_weights(pomona_common::ModelTask::Embedding, digest);
+    let tuned = |digest| ModelDigests::of_weights_with_adapter(digest);
+    for (from, to, is_lost) in [
+        (embedder("a"), embedder("b"), true),
+        (embedder("a"), embedder("a"), false),
+        (tuned("a"), "b".to_owned(), true),
+        (tuned("a"), tuned("b"), false),
+        ("a".to_owned(), tuned("b"), false),
+    ] {
+        let mut state = state(&[("name", "v1")]);
+        for (model, weights) in [("v1", &from), ("v2", &to)] {
+            state.catalogue.get_mut(&name(model)).unwrap().digests.weights.clone_from(weights);
+        }
+        assert_eq!(!of_alias(&state, "name", Some("v2")).is_empty(), is_lost, "{from} to {to}");
+    }
 }

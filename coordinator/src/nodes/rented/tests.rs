@@ -69,8 +69,18 @@ fn work(model: &str) -> [StreamRequest; 5] {
     ]
 }
 
+#[test]
+fn no_work_is_done_for_a_model_that_is_closed_to_the_endpoint() {
+    for (closed, is_refused) in [("open", true), ("another", false)] {
+        for request in work("open") {
+            let refused = refusal(&state(), RENTED, (false, &[name(closed)].into()), &request);
+            assert_eq!(matches!(refused, Some(Failure::UnknownModel { .. })), is_refused, "{request:?}");
+        }
+    }
+}
+
 fn verdict(node: NodeId, needs_keys: bool, request: &StreamRequest) -> &'static str {
-    match refusal(&state(), node, needs_keys, request) {
+    match refusal(&state(), node, (needs_keys, &BTreeSet::new()), request) {
         None => "served",
         Some(Failure::UnknownModel { .. }) => "no such model",
         Some(Failure::Invalid { .. }) => "needs a key",

@@ -53,6 +53,7 @@ impl OwnStatus {
             trained_context: Some(record.context),
             usable_context: node.context(&record.name),
             fingerprint: self.store.fingerprint(record),
+            is_public: false,
         };
         let models = stored.iter().chain(&elsewhere).map(model).collect();
         let unavailable = elsewhere.into_iter().map(|record| UnavailableModel {
@@ -97,6 +98,7 @@ impl OwnStatus {
         node.loading = progress.into_iter().filter(|one| !one.is_copy).map(|one| one.model).collect();
         node.dormant = self.supervisor.view().borrow().dormant.keys().cloned().collect();
         node.folder_problem = self.store.folder_problem();
+        node.keys_save_error.clone_from(&self.keys.save_error().borrow());
         node.selftest_problem.clone_from(&self.supervisor.view().borrow().selftest_problem);
         node.illness = self.supervisor.illness().map(|illness| illness.symptom);
         node.prefills = self.supervisor.prefills();

@@ -24,6 +24,7 @@ impl Ingress {
             }
             models.sort_by(|a, b| a.name.cmp(&b.name));
         }
+        models.retain(|model| !self.is_closed(model));
         models
     }
 
@@ -33,10 +34,28 @@ impl Ingress {
         let own = find(&self.store.models().borrow());
         let own = own.filter(|own| !self.is_hidden(&own.name));
         let listed = find(&self.coordinators.catalogue()).filter(|_| self.coordinators.any());
-        match (own, listed) {
+        let found = match (own, listed) {
             (Some(own), Some(listed)) if !self.prefers_own(&own, &listed) => Some(listed),
             (own, listed) => own.or(listed),
+        };
+        found.filter(|model| !self.is_closed(model))
+    }
+
+    /// A rented Mac's provider can call this endpoint, so it offers only public models. The cluster's requests do not pass here.
+    fn is_closed(&self, model: &ModelRecord) -> bool {
+        self.keys.role() == Some(MachineRole::Rented)
+            && (self.store.unpublished().has_own_mark(&model.digests.weights)
+                || self.coordinators.is_not_public(&model.name))
+    }
+
+    /// Whether a stored model's name leads to a private model, until an operator lets it into the catalogue.
+    fn hides_private_name(&self, model: &ModelName) -> bool {
+        let private = self.keys.private_models();
+        if private.is_empty() {
+            return false;
         }
+        let catalogue = self.instructions.borrow().catalogue.clone();
+        pomona_api::hidden_private_model(model, &catalogue, &self.aliases(), &private).is_some()
     }
 
     /// Turns a coordinator's "unknown model" into a refusal that clients retry, while this endpoint lists the model: the
@@ -63,7 +82,8 @@ impl Ingress {
 
     /// A rented machine loads only what is planned, so its local models would only block the team's names.
     fn is_hidden(&self, model: &ModelName) -> bool {
-        self.keys.role() == Some(MachineRole::Rented) && self.coordinators.any() && self.stays_local(model)
+        let is_rented = self.keys.role() == Some(MachineRole::Rented);
+        (is_rented && self.coordinators.any() && self.stays_local(model)) || self.hides_private_name(model)
     }
 
     /// An outdated chat model answers the requests that stay, until the new version is here. Vectors of two versions must not mix.

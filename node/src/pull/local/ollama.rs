@@ -57,21 +57,22 @@ pub(super) fn locate(name: &str, stores: &[PathBuf]) -> Result<Located, PullErro
 fn modelfile(name: &str, store: &Path, manifest: &Value) -> Result<Modelfile, PullError> {
     let path = |kind: &str| layer(manifest, kind).and_then(|layer| blob(store, layer));
     let json = |kind: &str| path(kind).map_or(Ok(Value::Null), |path| read(&path));
-    let system = match path("system") {
-        Some(path) => {
-            let bytes = fs::read(&path).map_err(io_error(&path))?;
-            plain_text::decode(&bytes, UTF_8)
-                .map_err(|error| no_model(&path, error.to_string()))?
-                .into_owned()
-        }
-        None => String::new(),
+    let text = |kind: &str| {
+        let Some(path) = path(kind) else {
+            return Ok::<_, PullError>(String::new());
+        };
+        let bytes = fs::read(&path).map_err(io_error(&path))?;
+        let text = plain_text::decode(&bytes, UTF_8).map_err(|error| no_model(&path, error.to_string()))?;
+        Ok(text.into_owned())
     };
-    Modelfile::new(system, &json("params")?, &json("messages")?).map_err(|problem| {
-        no_model(
-            Path::new(name),
-            format!("{problem}: correct its Modelfile, run `ollama create`, and pull again"),
-        )
-    })
+    Modelfile::new(text("system")?, &text("template")?, &json("params")?, &json("messages")?).map_err(
+        |problem| {
+            no_model(
+                Path::new(name),
+                format!("{problem}: correct its Modelfile, run `ollama create`, and pull again"),
+            )
+        },
+    )
 }
 
 /// The paths in a store at which Ollama looks, in its order. Version 0.40 brought `manifests-v2`.
@@ -147,6 +148,7 @@ mod tests {
         let stores = [home.path().join("nowhere"), home.path().join("ollama")];
         let (gguf, mlx) = (manifest(&[("template", "aa"), ("model", "bb")]), manifest(&[("tensor", "cc")]));
         for (path, json) in [
+            ("blobs/sha256-aa".to_owned(), json!("template")),
             ("blobs/sha256-bb".to_owned(), json!("weights")),
             ("blobs/sha256-gguf".to_owned(), gguf.clone()),
             ("blobs/sha256-mlx".to_owned(), mlx.clone()),

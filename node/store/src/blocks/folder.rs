@@ -13,17 +13,10 @@ use serde::Serialize;
 use super::counters::{Counters, Totals};
 use super::index::{Entry, Index};
 use super::name::{BlockId, weights_tag};
+use crate::backups::exclude_from_backups;
 
 const TOTALS_FILE: &str = "counters.json";
 const TEMPORARY_EXTENSION: &str = "tmp";
-/// Backup programs skip a folder with this file (bford.info/cachedir).
-const CACHE_TAG_FILE: &str = "CACHEDIR.TAG";
-const CACHE_TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n";
-/// The extended attribute that `tmutil addexclusion` sets.
-const TIME_MACHINE_ATTRIBUTE: &str = "com.apple.metadata:com_apple_backup_excludeItem";
-/// Its value: the string `com.apple.backupd` as a binary property list.
-const TIME_MACHINE_VALUE: &[u8] = b"bplist00_\x10\x11com.apple.backupd\x08\
-    \0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x1c";
 /// An engine may add a block to a folder while that is deleted.
 const DELETE_RETRIES: usize = 3;
 
@@ -241,22 +234,6 @@ fn create_private(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
-/// Creates the folder, excluded from backups.
-fn prepare(folder: &Path) -> io::Result<()> {
-    let tag = folder.join(CACHE_TAG_FILE);
-    if tag.exists() {
-        return Ok(());
-    }
-    create_private(folder)?;
-    if cfg!(target_os = "macos") {
-        let flags = rustix::fs::XattrFlags::empty();
-        if let Err(error) = rustix::fs::setxattr(folder, TIME_MACHINE_ATTRIBUTE, TIME_MACHINE_VALUE, flags) {
-            tracing::warn!(%error, "cannot exclude the disk cache from Time Machine");
-        }
-    }
-    replace(&tag, |file| file.write_all(CACHE_TAG.as_bytes()))
-}
-
 /// Writes a file under another name and renames it. There is no `fsync`: a block that a power cut damages is a miss.
 pub(super) fn replace(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let temporary = path.with_extension(TEMPORARY_EXTENSION);
@@ -271,7 +248,7 @@ pub(super) fn replace(path: &Path, write: impl FnOnce(&mut File) -> io::Result<(
 }
 
 pub(super) fn write_block(folder: &Path, id: &BlockId, ciphertext: &[u8], trailer: &[u8]) -> io::Result<()> {
-    prepare(folder)?;
+    exclude_from_backups(folder)?;
     create_private(&scope_path(folder, id.scope))?;
     replace(&block_path(folder, id), |file| {
         file.write_all(ciphertext)?;
@@ -286,7 +263,7 @@ pub(super) fn load_totals(folder: &Path) -> Totals {
 }
 
 pub(super) fn save_totals(folder: &Path, totals: &Totals) -> io::Result<()> {
-    prepare(folder)?;
+    exclude_from_backups(folder)?;
     let bytes = serde_json::to_vec(totals)?;
     replace(&folder.join(TOTALS_FILE), |file| file.write_all(&bytes))
 }

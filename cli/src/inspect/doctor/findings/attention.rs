@@ -20,7 +20,7 @@ fn has_own_check(facts: &Facts, item: &Item) -> bool {
         | Topic::Versions
         | Topic::NodeState
         | Topic::Gate => true,
-        Topic::Disk | Topic::ModelsFolder | Topic::Selftest | Topic::Gpu => {
+        Topic::Disk | Topic::ModelsFolder | Topic::Selftest | Topic::Gpu | Topic::UnsavedKeys => {
             facts.own.as_ref().is_some_and(|own| item.node == Some(own.id))
         }
         Topic::Network | Topic::Certificate => facts.is_coordinator,
@@ -31,6 +31,7 @@ fn has_own_check(facts: &Facts, item: &Item) -> bool {
         | Topic::Lease
         | Topic::JobStorage
         | Topic::Expiry
+        | Topic::PrivateNames
         | Topic::Other => false,
     }
 }

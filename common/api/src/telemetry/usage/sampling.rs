@@ -27,11 +27,14 @@ pub(crate) struct SamplingRecord {
     max_tokens: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_effort: Option<String>,
+    /// Set for a list without a client's seed: each answer's seed is `seed` plus its index. No request has this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    adds_index: bool,
 }
 
 impl SamplingRecord {
     /// `first` is the work for a request's first answer, from whose seed the others follow.
-    pub(crate) fn of(first: &Request, effort: Option<String>) -> Self {
+    pub(crate) fn of(first: &Request, effort: Option<String>, adds_index: bool) -> Self {
         fn unless_neutral<T: PartialEq>(sampling: &Sampling, field: fn(&Sampling) -> T) -> Option<T> {
             Some(field(sampling)).filter(|value| *value != field(&Sampling::default()))
         }
@@ -47,6 +50,7 @@ impl SamplingRecord {
             frequency_penalty: unless_neutral(sampling, |of| of.frequency_penalty),
             max_tokens: first.max_tokens,
             reasoning_effort: effort.filter(|effort| EFFORTS.contains(&effort.as_str())),
+            adds_index,
         }
     }
 }

@@ -1,0 +1,26 @@
+//! The folders of a machine that hold batch jobs' inputs and results, also those of its former clusters and coordinators.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use pomona_common::StateFolder;
+
+use crate::host::installation::or_absent;
+
+fn folders(state: &StateFolder) -> io::Result<Vec<PathBuf>> {
+    let former = state.former_folders()?.into_iter().map(|former| former.blobs());
+    Ok(former.filter(|folder| folder.exists()).chain([state.blobs()]).collect())
+}
+
+/// A read-only disk must not stop a start, and takes no new files either.
+pub(super) fn exclude_from_backups(state: &StateFolder) {
+    let exclude = |folder: &PathBuf| pomona_store::backups::exclude_from_backups(folder);
+    if let Err(error) = folders(state).and_then(|folders| folders.iter().try_for_each(exclude)) {
+        tracing::warn!(%error, "cannot exclude batch jobs' files from backups");
+    }
+}
+
+pub(super) fn delete(state: &StateFolder) -> io::Result<()> {
+    let delete = |folder: &PathBuf| or_absent(fs::remove_dir_all(folder));
+    or_absent(folders(state).and_then(|folders| folders.iter().try_for_each(delete)))
+}
