@@ -61,7 +61,7 @@ pub(crate) const SETTINGS: &[Row] = &[
     row("security.require_keys", &["POMONA_REQUIRE_KEYS"], |c| Field::Bool(&mut c.require_keys),
         "requires API keys on loopback as well"),
     row("security.proxies_need_keys", &["POMONA_PROXIES_NEED_KEYS"], |c| Field::Bool(&mut c.proxies_need_keys),
-        "once the cluster has an API key, the team's port needs one, and so do a proxy's requests at a node"),
+        "the team's port and proxies need an API key, once there is one"),
     row("security.metrics_keys", &[], |c| Field::KeyNames(&mut c.metrics_keys),
         "names of the only API keys that open `/metrics`"),
     row("placement.copy_on_demand", &[], |c| Field::Bool(&mut c.copy_on_demand),

@@ -21,7 +21,7 @@ use crate::nodes::connected::Connected;
 use crate::nodes::inventory::{Usage, inventory, signals};
 use crate::nodes::model_updates;
 use crate::nodes::sessions::Sessions;
-use crate::nodes::{private_names, unpublished};
+use crate::nodes::{private_bases, unpublished};
 
 /// Interval between rounds. A change starts one at once.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -120,7 +120,7 @@ async fn lead(replica: &Replica, sessions: &Sessions, leading: &mut LeaderState)
         }
     }
     revived_keys::withdraw(replica, sessions).await?;
-    for command in private_names::due_marks(&replica.known(), sessions, now_s) {
+    for command in private_bases::due_marks(&replica.known(), sessions, now_s) {
         commit(replica, command).await?;
     }
     for command in unpublished::due_marks(&replica.known(), sessions) {

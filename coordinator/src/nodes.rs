@@ -9,6 +9,7 @@ pub(crate) mod inventory;
 pub(crate) mod model_updates;
 pub(crate) mod operators;
 pub(crate) mod order_book;
+pub(crate) mod private_bases;
 pub(crate) mod private_names;
 pub(crate) mod readiness;
 pub(crate) mod rented;

@@ -193,6 +193,13 @@ pub struct Puller {
     pub confirm_replacement: Option<ConfirmReplacement>,
 }
 
+/// Gives a publisher's files the store's form.
+fn normalize(folder: &Path) -> Result<(), PullError> {
+    tower::remove_if_unusable(folder)?;
+    pomona_store::normalize(folder)?;
+    Ok(())
+}
+
 /// Decides whether a served model is replaced by a pulled one. The error is the reason why not.
 pub type ConfirmReplacement = Box<dyn Fn(&ModelRecord, &ModelRecord) -> Result<(), String> + Send + Sync>;
 
@@ -350,8 +357,13 @@ impl Puller {
         })
     }
 
-    /// Checks that the engine could run a folder. Reads only the headers of its weights.
+    /// Adds the adapter to a [normalized](normalize) folder, and checks that the engine could run it. Reads only the
+    /// headers of its weights.
     fn check(&self, path: &Path) -> Result<ModelFolder, PullError> {
+        if let Some(PulledAdapter { adapter, .. }) = &self.adapter {
+            check_disk(path, adapter.bytes())?;
+            adapter.add_to(&ModelFolder::open(path)?)?;
+        }
         let folder = ModelFolder::open(path)?;
         folder.vet()?;
         if folder.encoder.is_none() {
@@ -397,10 +409,9 @@ impl Puller {
         cancel: Option<&CancellationToken>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<ModelRecord, PullError> {
-        tower::remove_if_unusable(&staging.path)?;
-        pomona_store::normalize(&staging.path)?;
+        normalize(&staging.path)?;
         let of_fine_tune =
-            self.adapter.as_ref().map(|adapter| adapter.add_to(&staging.path, name, origin, progress));
+            self.adapter.as_ref().map(|adapter| adapter.origin_with(&staging.path, name, origin, progress));
         hub_origin::write(&staging.path, of_fine_tune.transpose()?.as_ref().unwrap_or(origin))
             .map_err(io_error(&staging.path))?;
         let folder = self.check(&staging.path)?;

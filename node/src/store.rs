@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::collision::{NameCollision, check_name, is_stored};
 pub(crate) use self::collision::{exists_as_spelt, opens_other_spelling};
+use self::hub_origin::Origins;
 pub use self::next_version::{is_being_promoted, next_folder};
 pub use self::record::recorded;
 use self::record::{MANIFEST, Records, write_manifest};
@@ -61,9 +62,8 @@ pub struct Store {
     scanned: watch::Receiver<bool>,
     /// Manifests by model, each with the time of its file.
     manifests: Arc<Mutex<Manifests>>,
-    hub_models: Arc<Mutex<BTreeSet<ModelName>>>,
+    origins: Arc<Mutex<Origins>>,
     unpublished: Arc<unpublished::Unpublished>,
-    bases: Arc<Mutex<BTreeMap<String, String>>>,
     unreadable: Arc<Mutex<BTreeSet<ModelName>>>,
     folder_problem: Arc<Mutex<Option<FolderProblem>>>,
     space: Arc<Mutex<Option<Space>>>,
@@ -109,9 +109,8 @@ impl Store {
             settings: Arc::default(),
             scanned: results.scanned.subscribe(),
             manifests: Arc::default(),
-            hub_models: Arc::default(),
+            origins: Arc::default(),
             unpublished: Arc::default(),
-            bases: Arc::default(),
             unreadable: Arc::default(),
             folder_problem: Arc::default(),
             space: Arc::default(),
@@ -157,7 +156,9 @@ impl Store {
         let folder_problem = folder_check::problem_of(&self.folder);
         let found = rescan(&self.folder, &known, &self.records);
         self.settings.update(&self.folder, &found, &self.records);
-        self.read_origins(&found);
+        let origins = Origins::read(&self.folder, &found);
+        self.unpublished.set_own(origins.unpublished.clone());
+        *self.origins.lock() = origins;
         *self.unreadable.lock() = folder_check::unreadable_models(&self.folder, found.keys());
         let space = Space::of(&self.folder);
         *self.space.lock() = space;
@@ -173,29 +174,6 @@ impl Store {
                 tracing::warn!(model = %name, %error, lasting = true, "cannot delete the model's replaced version");
             }
         }
-    }
-
-    fn read_origins(&self, found: &Versions) {
-        let (mut hub_models, mut unpublished) = (BTreeSet::new(), BTreeSet::new());
-        let mut bases = BTreeMap::new();
-        for (name, versions) in found {
-            let current = versions.current.as_ref().zip(hub_origin::read(&self.path(name)));
-            let next = versions
-                .next
-                .as_ref()
-                .and_then(|next| Some((next, hub_origin::read(&next_folder(&self.folder, name))?)));
-            if current.as_ref().is_some_and(|(_, origin)| !origin.restricts()) {
-                hub_models.insert(name.clone());
-            }
-            for (version, origin) in current.into_iter().chain(next) {
-                let weights = &version.record.digests.weights;
-                unpublished.extend(origin.is_unpublished.then(|| weights.clone()));
-                bases.extend(origin.base.map(|base| (weights.clone(), base)));
-            }
-        }
-        *self.bases.lock() = bases;
-        *self.hub_models.lock() = hub_models;
-        self.unpublished.set_own(unpublished);
     }
 
     pub(crate) fn unpublished(&self) -> &unpublished::Unpublished {
@@ -234,12 +212,12 @@ impl Store {
 
     /// The models with a record of the hub's commit.
     pub(crate) fn hub_models(&self) -> BTreeSet<ModelName> {
-        self.hub_models.lock().clone()
+        self.origins.lock().hub_models.clone()
     }
 
     /// See [`NodeFacts::bases`](pomona_common::protocol::node_facts::NodeFacts::bases).
     pub(crate) fn bases(&self) -> BTreeMap<String, String> {
-        self.bases.lock().clone()
+        self.origins.lock().bases.clone()
     }
 
     /// The models that stay listed although the last scan could not read them.

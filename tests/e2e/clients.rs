@@ -7,7 +7,8 @@ use pomona_tests::{Cluster, MODEL, installed, root};
 #[test]
 #[ignore = "needs the openai package"]
 fn the_openai_package_and_curl_are_served() {
-    let cluster = Cluster::with_real_weights("mlx", "");
+    // The script uses the team's port both with and without a key.
+    let cluster = Cluster::with_real_weights("mlx", "[security]\nproxies_need_keys = false");
     let make = |arguments: &[&str]| {
         let made = cluster.json(&[&["key", "create"], arguments].concat());
         made["key"].as_str().unwrap().to_owned()

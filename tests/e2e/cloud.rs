@@ -129,7 +129,9 @@ pub(crate) fn home_and_away() -> (Cluster, Cluster) {
         cloud("keyless", 1).replace("models", "parallel = 1\nmodels")
     );
     let clouds = [cloud("away", away.coordinator), cloud("lost", redirecting()), keyless];
-    let home = Cluster::laptop("echo:1", &clouds.concat());
+    // The test goes on without a key at the team's port after it has made some.
+    let home =
+        Cluster::laptop("echo:1", &format!("[security]\nproxies_need_keys = false\n{}", clouds.concat()));
     ok(&home, &["fallback", "set", "batch=rack,cloud:keyless,cloud:lost,cloud:away"]);
     (home, away)
 }

@@ -9,7 +9,17 @@ use serde_json::{Value, json};
 
 /// A coordinator that has founded a cluster.
 pub(crate) fn founder() -> Machine {
+    found(Machine::empty())
+}
+
+/// See [`Machine::admit_guests`].
+pub(crate) fn open_founder() -> Machine {
     let mut machine = Machine::empty();
+    machine.admit_guests();
+    found(machine)
+}
+
+fn found(mut machine: Machine) -> Machine {
     machine.start_coordinator();
     eventually("the founder leads", SOON, || leads(&machine));
     machine

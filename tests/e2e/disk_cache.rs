@@ -64,7 +64,7 @@ fn real_engine_restores_a_turn_for_its_key_until_it_is_deleted() {
     machine.set("POMONA_DISK_CACHE_MIN_FREE_MIB", "0");
     machine.set("POMONA_ENGINE_DEVICE", "cpu");
     machine.start_up("mlx");
-    eventually("the model answers", SOON, || get_from(machine.coordinator, "/v1/ready").0 == 200);
+    eventually("the model answers", SOON, || machine.owners_get("/v1/ready").0 == 200);
     let [other, owner] = ["other", "owner"].map(|name| create_key(&machine, name));
     let files = || machine.json(&["cache"])["files"].as_u64().unwrap();
     assert_eq!(files(), 0);
@@ -105,7 +105,7 @@ fn a_one_off_chat_is_not_written_and_a_pause_of_writes_is_named() {
     machine.configure("[disk_cache]\ndaily_write_mib = 4\n");
     machine.set("POMONA_ENGINE_DEVICE", "cpu");
     machine.start_up("mlx");
-    eventually("the model answers", SOON, || get_from(machine.coordinator, "/v1/ready").0 == 200);
+    eventually("the model answers", SOON, || machine.owners_get("/v1/ready").0 == 200);
     let chat = |texts: &[&str]| {
         let roles = ["user", "assistant"].into_iter().cycle();
         let messages: Vec<_> =

@@ -57,17 +57,17 @@ fn report_counts_every_token_after_leader_loss_and_a_week_offline() {
     eventually("one leads", SOON, || coordinators.iter().any(leads));
     coordinators.sort_by_cached_key(|machine| !leads(machine));
     let [mut leader, mut second, mut third] = coordinators;
-    let key = leader.json(&["key", "create", "nightly"])["key"].take();
-    let key = key.as_str().unwrap();
     let mut rented = node(&leader, "mini-9", "rented", "echo:1", None);
     let mut laptop = Machine::with_clocks();
     laptop.pull_model();
     laptop.join(&leader, &["token", "create", "--name", "laptop-4"]);
     laptop.start_node("echo:1");
     eventually("both answer", SOON, || is_loaded(&third, "mini-9") && is_loaded(&third, "laptop-4"));
-    for (port, key) in
-        [(leader.coordinator, key), (second.coordinator, key), (laptop.node, key), (rented.node, "none")]
-    {
+    // The first key closes the rented Mac's port.
+    ask(rented.node, "none", 5);
+    let key = leader.json(&["key", "create", "nightly"])["key"].take();
+    let key = key.as_str().unwrap();
+    for port in [leader.coordinator, second.coordinator, laptop.node] {
         ask(port, key, 5);
     }
     eventually("all four are gathered", SOON, || {

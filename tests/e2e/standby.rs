@@ -7,7 +7,7 @@ use pomona_tests::batches::{CHAT, Client};
 use pomona_tests::{Machine, SOON, eventually, post_to};
 use serde_json::{Value, json};
 
-use crate::coordinators::{founder, leads};
+use crate::coordinators::{leads, open_founder};
 use crate::disk_cache::{assert_same_logprobs, create_key};
 use crate::sleep::seen;
 use crate::tiny;
@@ -133,7 +133,7 @@ fn ask_cached_at(coordinator: &Machine, endpoint: u16, body: &Value) -> Value {
 }
 
 fn survives_its_coordinator_and_its_node(family: &str, tokens: usize) {
-    let mut coordinator = founder();
+    let mut coordinator = open_founder();
     let port = coordinator.coordinator;
     let mut nodes = start_rack(&coordinator, family, &["one", "two"]);
     let first = ask(port, &turn("Rule", tokens, 0));
@@ -173,7 +173,7 @@ fn real_engine_windows_survive_their_coordinator_and_their_node() {
 
 #[test]
 fn real_engine_copies_only_the_unmarked_turns_of_a_laptop_that_asks() {
-    let coordinator = founder();
+    let coordinator = open_founder();
     let mut nodes = [("quiet", "laptop"), ("asking", "laptop"), ("rack", "rack")]
         .map(|(name, role)| Node::joined(&coordinator, ATTENTION, name, role));
     nodes[1].machine.set("POMONA_STANDBY_COPIES", "true");

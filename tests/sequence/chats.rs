@@ -14,6 +14,7 @@ use crate::step::{Kind, MODELS, Step};
 use crate::world::{Endpoint, World};
 
 const ANSWERS: &str = "every wanted model answers with its newest version";
+const CLOSED: &str = "a rented machine's own port answers from no imported model";
 const PROMPT: &str = "Hi";
 /// One second of the echo engine.
 const STREAM_TOKENS: usize = 20;
@@ -23,12 +24,17 @@ pub(crate) fn body(model: usize, prompt: &str, max_tokens: usize) -> Value {
     json!({ "model": MODELS[model], "temperature": 0, "max_tokens": max_tokens, "messages": messages })
 }
 
-/// Asks for every model at every endpoint.
+/// Asks for every model at every endpoint. The models are imported, so a rented machine's own port has none.
 pub(crate) fn models_answer(world: &World, expected: &Expected) -> Outcome {
     for endpoint in world.endpoints(expected, &expected.present(|_| true)) {
         for (model, name) in MODELS.into_iter().enumerate() {
             let wanted = expected.models[model];
-            if expected.must_answer(model) {
+            if !expected.team().contains(&endpoint.machine) {
+                wait_for(CLOSED, || match post(endpoint, &body(model, PROMPT, 1))? {
+                    (200, _) => Err(format!("{endpoint} answers from {name}")),
+                    _ => Ok(()),
+                })?;
+            } else if expected.must_answer(model) {
                 wait_for(ANSWERS, || match answering_version(endpoint, model)? {
                     version if version == wanted.version => Ok(()),
                     version => {
@@ -104,7 +110,7 @@ impl RunningAnswer {
         if matches!(step.kind, Kind::SwitchOff | Kind::FallAsleep) {
             models.retain(|&model| expected.models[model].source != step.subject);
         }
-        let mut machines = expected.present(|_| true);
+        let mut machines = expected.team();
         machines.retain(|&machine| !step.kind.interrupts() || machine != step.subject);
         let Some(model) = step.choose(&models) else {
             return Ok(None);

@@ -186,7 +186,7 @@ impl Cluster {
     pub fn wait_ready(&self) {
         let deadline = Instant::now() + READY_TIMEOUT;
         while Instant::now() < deadline {
-            if self.get("/v1/ready").0 == 200 {
+            if owners_get(self.state.path(), self.coordinator, "/v1/ready").0 == 200 {
                 return;
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -275,7 +275,15 @@ impl Cluster {
 
 /// GET on a port of this machine: status and body; status 0 without an answer.
 pub fn get_from(port: u16, path: &str) -> (u16, String) {
-    match agent().get(format!("http://127.0.0.1:{port}{path}")).call() {
+    get_with_key(port, path, "")
+}
+
+fn owners_get(state: &Path, port: u16, path: &str) -> (u16, String) {
+    get_with_key(port, path, std::fs::read_to_string(state.join("owner.secret")).unwrap_or_default().trim())
+}
+
+fn get_with_key(port: u16, path: &str, key: &str) -> (u16, String) {
+    match agent().get(format!("http://127.0.0.1:{port}{path}")).header("x-api-key", key).call() {
         Ok(mut response) => {
             let status = response.status().as_u16();
             (status, response.body_mut().read_to_string().unwrap_or_default())

@@ -360,6 +360,16 @@ impl Machine {
         self.state.path().join(name)
     }
 
+    /// Lets requests without a key in at the team's port, for tests whose keys only keep caches apart.
+    pub fn admit_guests(&mut self) {
+        self.set("POMONA_PROXIES_NEED_KEYS", "false");
+    }
+
+    /// GET on the coordinator with the owner's secret, which opens it also once there is a key.
+    pub fn owners_get(&self, path: &str) -> (u16, String) {
+        crate::owners_get(self.state.path(), self.coordinator, path)
+    }
+
     /// Names of the keys that open, as its coordinator has them applied.
     pub fn keys(&self) -> Vec<String> {
         let (_, out, _) = self.pomona(&["--json", "key", "list"]);

@@ -87,11 +87,11 @@ export const wayBack = ({ coordinator }) =>
     : "Its coordinator stays in the cluster. To add the Mac again, run `pomona doctor` on it and follow the advice.";
 
 /** Lines for a question, about the models that would leave the cluster with a Mac. @param {Mac} mac */
-const modelLosses = ({ id, connected }) =>
+const modelLosses = ({ id, address }) =>
   listLosses({ change: "remove_node", node: id }).then(
     (losses) => {
       const lost = losses.map((loss) => `\n${lossLine(loss)}`).join("");
-      if (connected === false) return `${lost}\nIt is not connected, so other last copies may be unknown.`;
+      if (!address) return `${lost}\nIt is not connected, so other last copies may be unknown.`;
       return lost && `${lost}\nTo keep models, cancel and drain it first.`;
     },
     () => "\nCould not check whether it holds the last copy of a model.",

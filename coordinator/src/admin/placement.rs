@@ -208,7 +208,7 @@ async fn set_private(
     let marked = state.clouds.private.iter().filter(|_| !private);
     let model = model_named(state.catalogue.keys().chain(marked), &name).map_err(conflict)?;
     keeps_private(&state, (&model, private), &state.placement.policy(&model)).map_err(bad_request)?;
-    let fine_tunes = crate::nodes::private_names::of_private_bases(&state, &admin.backend.sessions);
+    let fine_tunes = crate::nodes::private_bases::fine_tunes(&state, &admin.backend.sessions);
     if let Some((_, base)) = fine_tunes.iter().find(|(fine_tune, _)| !private && *fine_tune == model) {
         return Err(conflict(format!(
             "`{model}` contains the weights of `{base}`, and so stays private while that model is"

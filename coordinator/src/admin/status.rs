@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use pomona_admin::attention::{ATTENTION, Attention};
 use pomona_admin::node_state::NodeState;
 use pomona_admin::status::{
-    self as api, ModelStatus, NodeAhead, NodeStatus, RaftStatus, Status, TeamEndpoint,
+    self as api, ModelStatus, NodeAhead, NodeStatus, RaftStatus, Status, TeamEndpoint, UnlistedModel,
 };
 use pomona_api::Backend;
 use pomona_clocks::wall_s;
@@ -102,7 +102,7 @@ async fn whole(admin: &AdminCaller) -> Status {
         length_refusals: backend.length_refusals(),
         full_ledger: admin.peers.ledger().full_folder(),
         unpublished: unpublished::kept_off_rented(&state, sessions),
-        unlisted: private_names::unlisted(&state, sessions),
+        unlisted: unlisted(&state, sessions),
         busiest_caller: busiest_caller::find(admin, &state),
         removed_but_running: admin.peers.removed_but_running(),
         nodes_ahead: nodes_ahead(replica, sessions),
@@ -199,4 +199,16 @@ fn fingerprint(admin: &super::Admin, model: &ModelRecord) -> Option<String> {
         Some((own.created_s, snapshot.facts.fingerprints.get(&model.name)?.clone()))
     });
     reported.max().map(|(_, fingerprint)| fingerprint)
+}
+
+/// The models of the team's nodes that stay out of the catalogue for a private name.
+fn unlisted(state: &ClusterState, sessions: &Sessions) -> Vec<UnlistedModel> {
+    let mut found = Vec::new();
+    for (node, connected) in sessions.all().into_iter().filter(|(node, _)| is_of_team(state, *node)) {
+        found.extend(connected.snapshot().stored.iter().filter_map(|record| {
+            let private_model = private_names::hidden_by(state, &record.name)?;
+            Some(UnlistedModel { model: record.name.clone(), node: state.node_name(node), private_model })
+        }));
+    }
+    found
 }

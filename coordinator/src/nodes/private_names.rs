@@ -1,13 +1,7 @@
-//! Keeps a private model's prompts and weights private when nodes bring new models.
+//! Finds the private model whose name a new model would take.
 
-use pomona_admin::status::UnlistedModel;
-use pomona_common::{Aliases, ModelName, ModelRecord, NodeId};
-use pomona_decide::{AuditRecord, Audited, ClusterState, Command};
-
-use crate::nodes::operators::is_operator;
-use crate::nodes::rented::is_of_team;
-use crate::nodes::sessions::Sessions;
-use crate::nodes::snapshot::Snapshot;
+use pomona_common::{Aliases, ModelName, ModelRecord};
+use pomona_decide::ClusterState;
 
 /// See [`pomona_api::former_model`].
 pub(crate) fn former_model(state: &ClusterState, aliases: &Aliases, name: &str) -> Option<ModelName> {
@@ -24,58 +18,4 @@ pub(crate) fn hidden_by(state: &ClusterState, new: &ModelName) -> Option<ModelNa
 
 fn models(state: &ClusterState) -> Vec<ModelRecord> {
     state.catalogue.values().cloned().collect()
-}
-
-/// The models of the team's nodes that stay out of the catalogue for a private name.
-pub(crate) fn unlisted(state: &ClusterState, sessions: &Sessions) -> Vec<UnlistedModel> {
-    let mut found = Vec::new();
-    for (node, connected) in sessions.all().into_iter().filter(|(node, _)| is_of_team(state, *node)) {
-        found.extend(connected.snapshot().stored.iter().filter_map(|record| {
-            let private_model = hidden_by(state, &record.name)?;
-            Some(UnlistedModel { model: record.name.clone(), node: state.node_name(node), private_model })
-        }));
-    }
-    found
-}
-
-/// The fine-tunes of private models, each with its base, whose weights it contains.
-pub(crate) fn of_private_bases(state: &ClusterState, sessions: &Sessions) -> Vec<(ModelName, ModelName)> {
-    let nodes = sessions.all().into_iter().filter(|(node, _)| is_of_team(state, *node));
-    nodes.flat_map(|(node, connected)| stored_fine_tunes(state, node, &connected.snapshot())).collect()
-}
-
-/// A version that the catalogue lacks counts only on an operator's machine, which may make it the catalogue's.
-fn stored_fine_tunes(state: &ClusterState, node: NodeId, snapshot: &Snapshot) -> Vec<(ModelName, ModelName)> {
-    let next = snapshot.versions.values().filter_map(|versions| Some(&versions.next.as_ref()?.record));
-    let with_base = |record: &ModelRecord| {
-        let base = private_model_with(state, snapshot.facts.bases.get(&record.digests.weights)?)?;
-        let counts = state.catalogue.get(&record.name)?.digests == record.digests || is_operator(state, node);
-        (counts && *base != record.name).then(|| (record.name.clone(), base.clone()))
-    };
-    snapshot.stored.iter().chain(next).filter_map(with_base).collect()
-}
-
-fn private_model_with<'a>(state: &'a ClusterState, weights: &str) -> Option<&'a ModelName> {
-    state.clouds.private.iter().find(|model| {
-        let present = state.catalogue.get(*model).map(|record| &record.digests);
-        let earlier = state.versions.get(*model).into_iter().flat_map(|history| &history.replaced);
-        present.into_iter().chain(earlier).any(|digests| digests.weights == weights)
-    })
-}
-
-/// The commands that make the fine-tunes of private models private.
-pub(crate) fn due_marks(state: &ClusterState, sessions: &Sessions, now_s: u64) -> Vec<Command> {
-    let open =
-        of_private_bases(state, sessions).into_iter().filter(|(model, _)| !state.clouds.is_private(model));
-    open.map(|(model, base)| {
-        let record = AuditRecord {
-            by: "leader".to_owned(),
-            action: "model.private".to_owned(),
-            subject: model.to_string(),
-            detail: format!("a fine-tune of {base}"),
-            at_s: now_s,
-        };
-        Command::Audited(Box::new(Audited { record, command: Command::SetPrivate { model, private: true } }))
-    })
-    .collect()
 }

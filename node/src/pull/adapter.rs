@@ -15,7 +15,7 @@ use crate::store::{check_name, unpack_folder};
 /// An adapter that a pull adds to the model which it stores.
 #[derive(Debug)]
 pub struct PulledAdapter {
-    adapter: Adapter,
+    pub(super) adapter: Adapter,
     is_unpublished: bool,
 }
 
@@ -26,20 +26,17 @@ impl PulledAdapter {
         Ok(Self { adapter: Adapter::read(path)?, is_unpublished: true })
     }
 
-    /// Makes a fine-tune of the base in this folder, and returns its origin. It is public only if both parts are, and no
-    /// hub has its files.
-    pub(super) fn add_to(
+    /// The origin of a fine-tune of the base in this folder. It is public only if both parts are, and no hub has its files.
+    pub(super) fn origin_with(
         &self,
         folder: &Path,
         name: &ModelName,
         origin: &HubOrigin,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<HubOrigin, PullError> {
-        check_disk(folder, self.adapter.bytes())?;
         let base = ModelFolder::open(folder)?;
         let mut show = super::checking(base.disk_bytes(), progress);
         let record = base.record(name.clone(), 0, &mut |_, bytes| show(bytes.len() as u64))?;
-        self.adapter.add_to(&base)?;
         Ok(HubOrigin {
             is_unpublished: self.is_unpublished || origin.is_unpublished,
             base: Some(record.digests.weights),

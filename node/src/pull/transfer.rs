@@ -301,6 +301,7 @@ impl Transfer<'_> {
                 write_sparse(&path, header, &skeleton.join(&file.remote.name), size)
                     .map_err(io_error(&skeleton))?;
             }
+            super::normalize(&skeleton)?;
             this.puller.check(&skeleton).map(drop)
         });
         let _ = fs::remove_dir_all(&skeleton);

@@ -22,11 +22,12 @@ fn job_survives_its_leader_and_a_holder_and_is_billed_once() {
     let mut coordinators = three();
     let rack = node(&coordinators[0], "mini", "rack", ENGINE, None);
     let rented = node(&coordinators[0], "hired", "rented", ENGINE, None);
-    let key = &create_key(&coordinators[0], KEY_NAME, &[]);
     eventually("both have the model", SOON, || {
         let has_both = |at: &Machine| is_loaded(at, "mini") && is_loaded(at, "hired");
         coordinators.iter().all(has_both)
     });
+    assert_refused(rented.node, (403, "rented_endpoint"));
+    let key = &create_key(&coordinators[0], KEY_NAME, &[]);
     let client = Client { port: rack.node, key };
     client.wait_ready();
 
@@ -61,7 +62,7 @@ fn job_survives_its_leader_and_a_holder_and_is_billed_once() {
     }
     let machines = survivor.batch(&id)["pomona"]["machines"].to_string();
     assert!(machines.contains("mini") && machines.contains("hired"), "{machines}");
-    assert_refused(rented.node, (403, "rented_endpoint"));
+    assert_refused(rented.node, (401, "missing_api_key"));
     assert!(!rented.path("blobs").exists(), "{:?}", blobs(&rented));
     coordinators.iter_mut().for_each(Machine::kill);
     assert_refused(rack.node, (503, "no_coordinator"));

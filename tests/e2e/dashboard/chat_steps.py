@@ -13,7 +13,6 @@ from playwright.sync_api import Browser, Locator, Page, Route, expect
 from harness import (
     MARKUP,
     MODEL,
-    ORIGIN,
     SETUP,
     TIMEOUT_S,
     audit,
@@ -118,13 +117,14 @@ def chat_names_the_machine(page: Page) -> None:
 
 
 def viewers_have_chats_of_their_own(browser: Browser) -> None:
-    page = open_page(browser, f"{ORIGIN}/#chat")
+    page = open_chat(browser, "laptop")
     page.get_by_label("Model").select_option(MODEL)
     ask(page, "A guest's question")
     press(page, "Stop")
     guest_prompt = page.locator(".prompt", has_text="A guest's question")
     key = {"authorization": "Bearer " + pomona("key", "create", "chat")["key"]}
-    wait_until(page, "the key is known", lambda: page.request.get(f"{ORIGIN}/v1/models", headers=key).ok)
+    models = f"http://{SETUP['laptop']['POMONA_NODE_HTTP']}/v1/models"
+    wait_until(page, "the key is known", lambda: page.request.get(models, headers=key).ok)
     for credentials, prompts in ((key, 0), ({}, 1)):
         page.evaluate("(text) => sessionStorage.credentials = text", json.dumps(credentials))
         reload(page)

@@ -10,7 +10,7 @@ use pomona_tests::{Machine, SOON, agent, eventually, post_to};
 use serde_json::{Value, json};
 
 use super::{GEMMA, QWEN, machine, start, start_node, top_logprobs};
-use crate::coordinators::founder;
+use crate::coordinators::open_founder;
 use crate::disk_cache::{assert_same_logprobs, create_key, long_prompt};
 use crate::sleep::seen;
 
@@ -104,7 +104,7 @@ fn real_engine_reuses_windows_after_the_same_image_also_after_a_restart() {
 #[test]
 fn real_engine_fetches_a_turn_with_an_image_from_another_node() {
     let [picture, _] = pictures();
-    let (coordinator, mut laptop, mut rack) = (founder(), machine(&[QWEN]), machine(&[QWEN]));
+    let (coordinator, mut laptop, mut rack) = (open_founder(), machine(&[QWEN]), machine(&[QWEN]));
     start_node(&coordinator, &mut laptop, "laptop");
     ask(&coordinator, &conversation(QWEN, &picture, 0));
     // A coordinator asks the rack before laptops.
@@ -142,7 +142,7 @@ fn stream(coordinator: &Machine, disturb: impl FnOnce()) -> (Vec<Vec<f64>>, Valu
 
 #[test]
 fn real_engine_continues_an_answer_about_an_image_when_its_node_dies() {
-    let coordinator = founder();
+    let coordinator = open_founder();
     let [_laptop, mut rack] = ["laptop", "rack"].map(|role| {
         let mut node = machine(&[QWEN]);
         // An answer that repeats itself would end many times sooner.

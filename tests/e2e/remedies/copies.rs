@@ -171,8 +171,13 @@ fn a_successor_that_returns_does_not_retire_the_restored_and_recovered_cluster()
     studio.kill();
 
     let mut spare = restored(&backup);
-    assert!(spare.pomona(&RECOVER).0);
+    let (is_recovered, advice, _) = spare.pomona(&RECOVER);
+    assert!(is_recovered);
     spare.start_coordinator();
+    eventually("it leads", SOON, || leads(&spare));
+    for line in advice.lines().map(str::trim).filter(|line| line.starts_with("pomona operator add")) {
+        run(&mut spare, line);
+    }
     run(&mut node, &format!("pomona node connect {} {}", spare.quic(), studio.quic()));
     // The killed successor overrules the operator until its session has timed out.
     let remedy = overruled.command();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pomona_tests::batches::create_key;
 use pomona_tests::databases::Loss;
-use pomona_tests::{Machine, SOON, eventually, get_from};
+use pomona_tests::{Machine, SOON, eventually};
 
 use super::copies::await_status;
 use super::former_coordinators::{REMOVAL_WARNING, operators_node, status_of_key};
@@ -49,7 +49,7 @@ fn stop_and_restore(machine: &mut Machine) {
 }
 
 fn has_leader(at: &Machine) -> bool {
-    get_from(at.coordinator, "/metrics").1.lines().any(|line| line == "pomona_has_leader 1")
+    at.owners_get("/metrics").1.lines().any(|line| line == "pomona_has_leader 1")
 }
 
 fn fails_doctor(at: &Machine, phrase: &str) -> Warning {
