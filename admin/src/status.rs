@@ -222,6 +222,9 @@ pub struct NodeStatus {
     /// Why it cannot use the folder of its models.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder_problem: Option<FolderProblem>,
+    /// The models that it stores and cannot read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreadable: Vec<ModelName>,
     /// Why it cannot save the API keys, so that a restart would undo their withdrawal there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys_save_error: Option<String>,
@@ -387,6 +390,7 @@ impl NodeStatus {
             loading: Vec::new(),
             dormant: Vec::new(),
             folder_problem: None,
+            unreadable: Vec::new(),
             keys_save_error: None,
             selftest_problem: None,
             plain_http_port: None,

@@ -5,6 +5,7 @@ mod collision;
 mod folder_check;
 pub(crate) mod hub_origin;
 mod next_version;
+mod readability;
 pub(crate) mod record;
 mod settings;
 mod space;
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use pomona_common::id::NEXT_VERSION_SUFFIX;
 use pomona_common::model_versions::{ModelVersion, ModelVersions};
@@ -36,6 +38,7 @@ pub use self::collision::{NameCollision, check_name, is_stored};
 pub(crate) use self::collision::{exists_as_spelt, opens_other_spelling};
 use self::hub_origin::Origins;
 pub use self::next_version::{is_being_promoted, next_folder};
+use self::readability::Unreadable;
 pub use self::record::recorded;
 use self::record::{MANIFEST, Records, write_manifest};
 pub use self::settings::fingerprint;
@@ -64,7 +67,7 @@ pub struct Store {
     manifests: Arc<Mutex<Manifests>>,
     origins: Arc<Mutex<Origins>>,
     unpublished: Arc<unpublished::Unpublished>,
-    unreadable: Arc<Mutex<BTreeSet<ModelName>>>,
+    unreadable: Unreadable,
     folder_problem: Arc<Mutex<Option<FolderProblem>>>,
     space: Arc<Mutex<Option<Space>>>,
 }
@@ -111,10 +114,12 @@ impl Store {
             manifests: Arc::default(),
             origins: Arc::default(),
             unpublished: Arc::default(),
-            unreadable: Arc::default(),
+            unreadable: Unreadable::default(),
             folder_problem: Arc::default(),
             space: Arc::default(),
         };
+        let watching = store.unreadable.clone().watch(store.folder.clone(), store.models.clone());
+        tasks.spawn(stopped.clone().run_until_cancelled_owned(watching).map(drop));
         let scanning = store.clone();
         tasks.spawn(async move {
             loop {
@@ -159,7 +164,6 @@ impl Store {
         let origins = Origins::read(&self.folder, &found);
         self.unpublished.set_own(origins.unpublished.clone());
         *self.origins.lock() = origins;
-        *self.unreadable.lock() = folder_check::unreadable_models(&self.folder, found.keys());
         let space = Space::of(&self.folder);
         *self.space.lock() = space;
         // Readers must never see the list of an unusable folder without its problem.
@@ -220,9 +224,8 @@ impl Store {
         self.origins.lock().bases.clone()
     }
 
-    /// The models that stay listed although the last scan could not read them.
     pub(crate) fn unreadable(&self) -> BTreeSet<ModelName> {
-        self.unreadable.lock().clone()
+        self.unreadable.get()
     }
 
     pub(crate) fn folder_problem(&self) -> Option<FolderProblem> {

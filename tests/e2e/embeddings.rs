@@ -199,6 +199,7 @@ fn truncation_holds_at_every_endpoint_and_refusals_reach_doctor() {
 #[test]
 fn an_unplugged_laptop_embeds_an_unmarked_list_unless_it_is_hot() {
     let mut laptop = Machine::empty();
+    laptop.admit_guests();
     let readings = |thermal: &str| json!({ "has_battery": true, "on_battery": true, "battery_percent": 90, "thermal": thermal });
     laptop.script_sensors(&readings("serious"));
     pull(&laptop, ModelTask::Embedding);

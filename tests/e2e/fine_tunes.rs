@@ -227,11 +227,16 @@ fn a_fine_tune_is_private_with_its_base_and_loses_its_adapter_only_with_a_warnin
     tune(&team, "early");
     team.start_up("echo");
     answer_on(&team, &team, &question("early"));
-    let private =
-        |team: &Machine| team.admin("GET", "/admin/v1/clouds", &Value::Null).unwrap().1["private"].clone();
+    let private = |team: &Machine| {
+        team.admin("GET", "/admin/v1/clouds", &Value::Null).unwrap().1["private_models"].clone()
+    };
     assert_eq!(private(&team), json!([]));
 
-    team.json(&["cloud", "private", "base"]);
+    // Without its node, the coordinator knows of no base.
+    team.stop();
+    team.start_coordinator();
+    eventually("the base is marked", SOON, || team.pomona(&["cloud", "private", "base"]).0);
+    assert_eq!(private(&team), json!(["base", "early"]));
     team.stop();
     tune(&team, "offline");
     team.start_up("echo");

@@ -106,7 +106,7 @@ fn a_model_that_was_pulled_while_stopped_takes_a_private_name_only_with_consent(
 
 #[test]
 fn a_mac_that_cannot_read_its_models_keeps_no_copy_and_a_macs_removal_names_what_leads_to_it() {
-    let team = team_with(&["m"]);
+    let mut team = team_with(&["m"]);
     team.json(&["model", "alias", "fast", "m"]);
     create_key(&team, "limited", &["--model", "fast"]);
     let mini = node(&team, "mini-2", ["--role", "rack"], "http://127.0.0.1:1");
@@ -116,6 +116,16 @@ fn a_mac_that_cannot_read_its_models_keeps_no_copy_and_a_macs_removal_names_what
     let removal = || on_terminal(&team, &format!("node remove {}", team.node_id().trim()), "n\n");
     eventually("the copy is spare", SOON, is_spare);
     assert!(!removal().contains("limited"));
+
+    std::os::unix::fs::symlink("gone", mini.path("node/models/m/vocab.json")).unwrap();
+    eventually("the file is named", SOON, || {
+        team.pomona(&["status"]).1.contains("cannot read its copy of m")
+    });
+    assert!(!is_spare());
+    mini.json(&["rm", "m"]);
+    eventually("the pull mends the copy", SOON, || team.pomona(&["pull", "m", "--node", "mini-2"]).0);
+    team.json(&["stop", "m", "--all"]);
+    eventually("the copy is spare again", SOON, is_spare);
 
     let (models, aside) = (mini.path("node/models"), mini.path("aside"));
     std::fs::rename(&models, &aside).unwrap();
@@ -128,6 +138,15 @@ fn a_mac_that_cannot_read_its_models_keeps_no_copy_and_a_macs_removal_names_what
         assert!(["last", "fast", "limited"].iter().all(|word| shown.contains(word)), "{shown}");
     }
     assert!(team.pomona(&["model", "prune", "--yes"]).0 && team.path("node/models/m").exists());
+
+    let holder = team.node_id();
+    drop(mini);
+    team.stop();
+    team.start_coordinator();
+    eventually("a stopped Mac's removal names them too", SOON, || {
+        let shown = on_terminal(&team, &format!("node remove {}", holder.trim()), "n\n");
+        ["fast", "limited"].iter().all(|word| shown.contains(word))
+    });
 }
 
 #[test]

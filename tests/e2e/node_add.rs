@@ -174,6 +174,8 @@ fn node_called(cluster: &Cluster, name: &str) -> Value {
 fn one_command_adds_a_machine_and_later_updates_it() {
     let (cluster, host) = (Cluster::start("echo"), Host::start());
     let name = "Ada's $(touch x) \"mini\"; 9";
+    // No hub has called the model public.
+    cluster.json(&["model", "place", MODEL, "--pool", "laptop", "--pool", "rack", "--pool", "rented"]);
 
     let added = host.add(&cluster, &["--role", "rented", "--lease-hours", "720", "--name", name]);
 

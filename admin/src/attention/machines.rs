@@ -132,7 +132,14 @@ pub(super) fn of_disk(node: &NodeStatus) -> Option<Item> {
 
 pub fn of_folder(node: &NodeStatus) -> Option<Item> {
     let name = &node.name;
-    Some(match node.folder_problem.as_ref()? {
+    let Some(problem) = &node.folder_problem else {
+        let models = Vec::from_iter(node.unreadable.iter().map(ToString::to_string));
+        let found = format!("{name} cannot read its copy of {}", crate::some_of(&models));
+        let remedy =
+            "check its disk and the files' permissions, or run `pomona rm` there, and pull the model again";
+        return (!models.is_empty()).then(|| Item::new(Warn, found, remedy));
+    };
+    Some(match problem {
         FolderProblem::Missing { link, target } => Item::new(
             Warn,
             format!("{name} lacks its models: {link} links to {target}, which is not there"),

@@ -71,16 +71,18 @@ fn codex_has_the_users_settings_and_hooks_and_its_own_conversations() {
     fs::create_dir_all(users.join("sessions")).unwrap();
     let settings = format!("[hooks.state.\"{}/hooks.json:0\"]\ntrusted_hash = \"abc\"\n", users.display());
     fs::write(users.join("config.toml"), &settings).unwrap();
-    fs::write(users.join("sessions/old"), "earlier").unwrap();
+    let earlier = r#"{"model_provider":"pomona-launch"}"#;
+    fs::write(users.join("sessions/old"), earlier).unwrap();
+    fs::write(users.join("sessions/of a cloud"), format!("{{}}\n{earlier}")).unwrap();
 
     let got = shell(&home, "~/pomona-team/run codex");
     assert!(got.contains(r#"/pomona-team/codex/hooks.json:0"={trusted_hash = "abc"}}>"#), "{got}");
     let got = shell(
         &home,
-        "cd pomona-team/codex; printf + >>sessions/old; ../run codex >/dev/null; cat sessions/old config.toml",
+        "cd pomona-team/codex; printf + >>sessions/old; ../run codex >/dev/null; cat sessions/* config.toml",
     );
-    assert_eq!(got, format!("earlier+{settings}"));
-    assert_eq!(fs::read_to_string(users.join("sessions/old")).unwrap(), "earlier");
+    assert_eq!(got, format!("{earlier}+{settings}"));
+    assert_eq!(fs::read_to_string(users.join("sessions/old")).unwrap(), earlier);
 }
 
 #[test]

@@ -21,22 +21,29 @@ codex_folder() (
   # Through a symbolic link, Codex would renew the login of an MCP server, and then refuse to save it.
   (set -C; echo '{}' >.credentials.json) 2>/dev/null || :
   ln -fL .credentials.json "$own" 2>/dev/null || :
-  # Earlier conversations are copied, and Codex indexes them anew. `sessions` is last, since it marks the end.
+  # Earlier launches' conversations are copied, and Codex indexes them anew. It would continue any other at that one's own
+  # provider. `sessions` is last, since it marks the end.
   if [ ! -d "$own/sessions" ]; then
     copy=$(mktemp -d "$own/copy.XXXXXX")
-    for name in session_index.jsonl history.jsonl archived_sessions sessions; do
+    {
+      printf '%s\n' session_index.jsonl history.jsonl
+      find -L archived_sessions sessions -type f -exec awk '/"model_provider":"pomona-launch"/ { print FILENAME } { nextfile }' {} + 2>/dev/null || :
+    } | while IFS= read -r name; do
       [ -e "$name" ] || continue
-      cp -cpRL "$name" "$copy" 2>/dev/null || { rm -rf "${copy:?}/$name"; cp -pRL "$name" "$copy"; }
-      [ -d "$own/sessions" ] || mv -n "$copy/$name" "$own" 2>/dev/null || [ -e "$own/$name" ]
+      mkdir -p "$(dirname "$copy/$name")"; cp -p "$name" "$copy/$name"
+    done
+    for name in session_index.jsonl history.jsonl archived_sessions sessions; do
+      [ ! -e "$copy/$name" ] || [ -d "$own/sessions" ] || mv -n "$copy/$name" "$own" 2>/dev/null || [ -e "$own/$name" ]
     done
     rm -rf "$copy"; mkdir -p "$own/sessions"
   fi
   # Codex keeps its trust in a hook under the path of the hook's file, and would not run it from this folder.
-  cat config.toml pomona-launch.config.toml 2>/dev/null | own=$own users=$users awk '
+  # `exec` also lacks the profile, where a launched Codex saves new trust.
+  cat config.toml "$own/pomona-launch.config.toml" 2>/dev/null | own=$own users=$users awk '
     BEGIN { head = "[hooks.state.\""; users = head ENVIRON["users"] "/"; own = head ENVIRON["own"] "/" }
     /^\[/ { key = ""; sub(/\]$/, "") }
-    index($0, own) == 1 { known[substr($0, length(own) + 1)] }
-    index($0, users) == 1 { key = substr($0, length(users) + 1); state[key] = "" }
+    index($0, own) == 1 { key = substr($0, length(own) + 1); known[key]; state[key] = "" }
+    index($0, users) == 1 && !(substr($0, length(users) + 1) in known) { key = substr($0, length(users) + 1); state[key] = "" }
     key != "" && /^(trusted_hash|enabled) = [^#]*$/ { state[key] = state[key] (state[key] == "" ? "" : ",") $0 }
-    END { printf "{"; for (key in state) if (!(key in known)) printf "%s\"%s/%s={%s}", (n++ ? "," : ""), ENVIRON["own"], key, state[key]; print "}" }'
+    END { printf "{"; for (key in state) printf "%s\"%s/%s={%s}", (n++ ? "," : ""), ENVIRON["own"], key, state[key]; print "}" }'
 )

@@ -9,6 +9,8 @@ pub const SETTINGS_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
 /// Gives OpenCode a database of its own. In a shared one, a plain `opencode --continue` would send a conversation to the
 /// user's usual provider.
 pub(super) const DATABASE: (&str, &str) = ("OPENCODE_DB", "pomona.db");
+/// Not [`DATABASE`], which would then begin without the conversations of earlier launches.
+const RECIPE_DATABASE: &str = "pomona-recipe.db";
 /// Defines the shell function `opencode_database PROGRAM`, which `launch` and invitations share.
 pub const DATABASE_SCRIPT: &str = include_str!("opencode_database.sh");
 /// Would upload every conversation.
@@ -31,7 +33,7 @@ pub(super) fn settings(target: &Target, own: Map<String, Value>) -> String {
 
 pub(super) fn recipe(target: &Target) -> Recipe {
     // An empty variable, as after a failed `cat`, would leave the user's cloud in force.
-    let prefix = format!("{} {}={}", proxy_prefix(target), DATABASE.0, DATABASE.1);
+    let prefix = format!("{} {}={RECIPE_DATABASE}", proxy_prefix(target), DATABASE.0);
     Recipe {
         file: RECIPE_FILE,
         content: json_file(&merged(target, NO_KEY, Map::new())),

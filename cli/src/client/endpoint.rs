@@ -283,6 +283,8 @@ impl Endpoint {
             bail!("{} answered {status}: is it Pomona's endpoint?", self.base);
         };
         match (status, &self.key) {
+            // No key opens that port.
+            _ if error.message.contains("rented machine's endpoint") => Err(anyhow::Error::msg(error)),
             (StatusCode::UNAUTHORIZED, _) if self.is_remote => {
                 bail!(
                     "{error} (ask its operator for a key, and put {API_KEY_VARIABLE}=KEY before this command)"

@@ -59,7 +59,7 @@ pub(crate) fn name_losses(config: &Config, holdings: &NodeHoldings, verdict: &st
     for copy in &holdings.last_copies {
         tables::inform(&format!("{verdict}: {copy}."));
     }
-    if holdings.last_copies.is_empty() {
+    if holdings.connected && holdings.last_copies.is_empty() {
         return;
     }
     match losses::list(config, &NameChange::RemoveNode { node: holdings.node.to_string() }) {

@@ -28,7 +28,7 @@ pub(crate) fn endpoints_once_connected(config: &Config) -> String {
 /// As [`endpoints`], with a status that is at hand; `None` if no coordinator responds.
 pub(crate) fn endpoint_lines(config: &Config, status: Option<&Status>) -> String {
     let team = team_line(status, Machine::of(config).has_coordinator());
-    format!("{}\n{team}", this_mac_line(config))
+    format!("{}\n{team}", this_mac_line(config, status.is_some_and(|status| status.team.is_none())))
 }
 
 /// Base URL of this machine's node; `None` on a machine that runs only a coordinator.
@@ -43,8 +43,11 @@ pub(crate) fn node_origin(config: &Config) -> String {
     format!("{}://{address}", config.scheme(address))
 }
 
-fn this_mac_line(config: &Config) -> String {
+fn this_mac_line(config: &Config, is_rented: bool) -> String {
     match node_url(config) {
+        Some(url) if is_rented => {
+            format!("This Mac: {url} (only for public models, and closed once the cluster has an API key)")
+        }
         Some(url) => format!("This Mac: {url} (for editors and agents: their requests run here first)"),
         None => format!("This Mac: runs no node; `{}` starts one", start_command(config)),
     }

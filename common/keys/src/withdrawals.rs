@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use pomona_common::limits::{KEYS, POSITIONS_PER_EPOCH};
 use pomona_common::policy::key::KeyRecord;
 use pomona_common::protocol::coordinator_facts::PrivateModels;
-use pomona_common::protocol::revived_keys::{FormerList, ReplacedSecret, RevivedKeys};
+use pomona_common::protocol::revived_keys::{FormerList, OtherSecret, ReplacedSecret, RevivedKeys};
 use pomona_common::{KeyId, MachineRole, ModelName};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub struct Withdrawals {
     unlisted: BTreeMap<KeyId, FormerList>,
     /// When the cache's list arrived, in seconds since 1970.
     received_s: Option<u64>,
-    other_secrets: BTreeMap<KeyId, u64>,
+    other_secrets: BTreeMap<KeyId, OtherSecret>,
     private_keys: BTreeMap<KeyId, u64>,
     /// The latest list.
     private_models: PrivateModels,
@@ -71,7 +71,8 @@ impl Withdrawals {
         let is_restored = !is_one_epoch(*at, applied);
         if known.secret != record.secret {
             if is_restored {
-                self.other_secrets.insert(id, *at);
+                self.other_secrets
+                    .insert(id, OtherSecret { position: *at, epoch: applied / POSITIONS_PER_EPOCH });
             } else {
                 self.other_secrets.remove(&id);
                 remember(&mut self.secrets, ReplacedSecret { secret: known.secret });
@@ -209,7 +210,10 @@ mod tests {
         let restored = (POSITIONS_PER_EPOCH, &first);
 
         assert_eq!(after(&[(9, &rotated(2)), restored]).rotated.len(), 1);
-        assert_eq!(after(&[(9, &rotated(3)), restored]).other_secrets, [(KeyId::from_bits(1), 9)].into());
+        assert_eq!(
+            after(&[(9, &rotated(3)), restored]).other_secrets,
+            [(KeyId::from_bits(1), OtherSecret { position: 9, epoch: 1 })].into()
+        );
         assert!(after(&[(9, &rotated(3)), restored, (POSITIONS_PER_EPOCH + 1, &rotated(7))]).is_empty());
         assert!(after(&[(9, &first), restored]).is_empty());
     }

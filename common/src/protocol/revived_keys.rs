@@ -17,8 +17,8 @@ pub struct RevivedKeys {
     pub unlisted: BTreeMap<KeyId, FormerList>,
     /// The node knows that a rotation has replaced the secret that these have now.
     pub rotated: BTreeMap<KeyId, ReplacedSecret>,
-    /// These had another secret at a position in an earlier epoch, which may also be older than the backup.
-    pub other_secrets: BTreeMap<KeyId, u64>,
+    /// These had another secret in an earlier epoch.
+    pub other_secrets: BTreeMap<KeyId, OtherSecret>,
     /// These are not private, and were at a position in an earlier epoch.
     pub private_keys: BTreeMap<KeyId, u64>,
     /// The latest position at which each model was private, unless the node has seen an operator end that.
@@ -36,6 +36,15 @@ pub struct FormerList {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedSecret {
     pub secret: KeyHash,
+}
+
+/// A change of a secret across a restore, which is no withdrawal if the backup is the newer side.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OtherSecret {
+    /// The position at which the node knew the other secret.
+    pub position: u64,
+    /// The epoch in which the node has found the present secret. A later one may have yet another.
+    pub epoch: u64,
 }
 
 impl RevivedKeys {

@@ -47,7 +47,7 @@ pub use explain::{Explanation, Verdict, explain};
 pub use inventory::{Inventory, NodeInventory, NodeSessionView};
 pub use jobs::speed_limit;
 use jobs::{Backlog, backlogs};
-pub use last_copies::{LastCopy, copy_duration_s, last_copies, last_copies_on};
+pub use last_copies::{LastCopy, copy_duration_s, last_copies, last_copies_on, perhaps_only_on};
 pub use order::Claim;
 use order::{ORDER, Reason, STORED};
 pub use own_copies::{admit_own_copy, policy_allows_copy};

@@ -2,7 +2,7 @@
 
 use pomona_common::limits::POSITIONS_PER_EPOCH;
 use pomona_common::policy::key::KeyRecord;
-use pomona_common::protocol::revived_keys::{FormerList, RevivedKeys};
+use pomona_common::protocol::revived_keys::{FormerList, OtherSecret, RevivedKeys};
 use pomona_common::{KeyId, ModelName, NodeId};
 
 use crate::state::ClusterState;
@@ -58,8 +58,9 @@ impl ClusterState {
     fn has_ended_secret(&self, said: &RevivedKeys, id: KeyId, key: &KeyRecord) -> bool {
         // A rotation's grace ends no earlier than the rotation, and a secret from after the restore is no member's concern.
         let may_be_new = key.before.is_some_and(|(_, until_s)| until_s >= self.epoch);
+        let is_lost = |other: &OtherSecret| other.epoch == self.epoch && self.was_cut_before(other.position);
         said.rotated.get(&id).is_some_and(|replaced| replaced.secret == key.secret)
-            || (!may_be_new && said.other_secrets.get(&id).is_some_and(|at| self.was_cut_before(*at)))
+            || (!may_be_new && said.other_secrets.get(&id).is_some_and(is_lost))
     }
 
     /// Whether a list is newer than all that this state has of its epoch, and than the key.
@@ -145,7 +146,7 @@ mod tests {
         };
         state.catalogue.insert(model.clone(), record);
         let said = |at: u64| RevivedKeys {
-            other_secrets: [(key, at)].into(),
+            other_secrets: [(key, OtherSecret { position: at, epoch: 1000 })].into(),
             private_keys: [(key, at)].into(),
             private_models: [(model.clone(), at)].into(),
             ..RevivedKeys::default()
@@ -164,6 +165,13 @@ mod tests {
             state.lost_withdrawals(own, &said(500 * POSITIONS_PER_EPOCH)),
             all[1..],
             "another restore"
+        );
+
+        let recovered_again = ClusterState { epoch: 2000, ..state.clone() };
+        assert_eq!(
+            recovered_again.lost_withdrawals(own, &said(21)),
+            all[1..],
+            "the secret may be a later one"
         );
 
         state.keys.keys.get_mut(&key).unwrap().before = Some((KeyHash([0; 32]), 1000));

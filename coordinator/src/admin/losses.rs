@@ -12,6 +12,7 @@ use pomona_admin::losses::{self as api, Loss, NameChange};
 use pomona_admin::models::RemovalScope;
 use pomona_api::Backend;
 use pomona_decide::Command;
+use pomona_decide::planner::perhaps_only_on;
 
 use self::rules::Cluster;
 pub(super) use self::rules::privacy_lost_with;
@@ -20,6 +21,7 @@ use super::membership::named;
 use super::models::copies;
 use super::{AdminCaller, AdminError, Routes, bad_request, not_found};
 use crate::batches::waiting;
+use crate::nodes::inventory::inventory;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::LIST, |admin, [change], ()| std::future::ready(list(&admin, &change)))
@@ -48,9 +50,15 @@ fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
         NameChange::Add { model } => cluster.of_new_model(&model),
         NameChange::Replace { model } => cluster.of_replacement(&model, &copies(admin, &model)),
         NameChange::RemoveNode { node } => {
-            let lost = lost_with(admin, named(&state, &node).map_err(not_found)?);
+            let (node, inventory) = (named(&state, &node).map_err(not_found)?, inventory(&backend.sessions));
             let mut losses = Vec::new();
-            for copy in lost {
+            for copy in perhaps_only_on(&state, &inventory, node).filter(|_| !inventory.contains_key(&node)) {
+                let text =
+                    format!("No connected Mac has {}, so this one may have its last copy.", copy.model);
+                losses.push(Loss::new(api::LossKind::AbsentHolders, text));
+                losses.extend(cluster.of_stranded(&copy.model));
+            }
+            for copy in lost_with(admin, node) {
                 let text = format!("The last copy of {} will be lost.", copy.model);
                 losses.push(Loss::new(api::LossKind::Copies, text));
                 losses.extend(cluster.of_stranded(&copy.model));

@@ -18,6 +18,7 @@ use super::last_copies::at_risk;
 use super::membership::{find, name_of, named};
 use super::{AdminCaller, AdminError, Routes, bad_request, conflict, current, not_found, write};
 use crate::nodes::inventory::inventory;
+use crate::nodes::private_bases;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -208,13 +209,19 @@ async fn set_private(
     let marked = state.clouds.private.iter().filter(|_| !private);
     let model = model_named(state.catalogue.keys().chain(marked), &name).map_err(conflict)?;
     keeps_private(&state, (&model, private), &state.placement.policy(&model)).map_err(bad_request)?;
-    let fine_tunes = crate::nodes::private_bases::fine_tunes(&state, &admin.backend.sessions);
+    let fine_tunes = private_bases::fine_tunes(&state, &admin.backend.sessions);
     if let Some((_, base)) = fine_tunes.iter().find(|(fine_tune, _)| !private && *fine_tune == model) {
         return Err(conflict(format!(
             "`{model}` contains the weights of `{base}`, and so stays private while that model is"
         )));
     }
     let outcome = write(&admin, Command::SetPrivate { model: model.clone(), private }).await?;
+    // The leader marks a fine-tune only once a node names its base, and that node may be away.
+    for tuned in private_bases::possible_fine_tunes(&state, &admin.backend.sessions, &model) {
+        if private && !state.clouds.is_private(&tuned) {
+            write(&admin, Command::SetPrivate { model: tuned, private }).await?;
+        }
+    }
     let unconfirmed = if private {
         super::withdrawal::of_model(&admin, &state, &model).await
     } else {

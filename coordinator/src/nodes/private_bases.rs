@@ -1,5 +1,7 @@
 //! Makes the fine-tunes of a private model private too.
 
+use std::collections::BTreeMap;
+
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::{AuditRecord, Audited, ClusterState, Command};
 
@@ -12,6 +14,29 @@ use crate::nodes::snapshot::Snapshot;
 pub(crate) fn fine_tunes(state: &ClusterState, sessions: &Sessions) -> Vec<(ModelName, ModelName)> {
     let nodes = sessions.all().into_iter().filter(|(node, _)| is_of_team(state, *node));
     nodes.flat_map(|(node, connected)| stored_fine_tunes(state, node, &connected.snapshot())).collect()
+}
+
+/// The fine-tunes that may contain a model's weights: they have its shape, and no connected node of the team names another base.
+pub(crate) fn possible_fine_tunes(
+    state: &ClusterState,
+    sessions: &Sessions,
+    model: &ModelName,
+) -> Vec<ModelName> {
+    let Some(base) = state.catalogue.get(model).filter(|base| !base.digests.has_adapter()) else {
+        return Vec::new();
+    };
+    let nodes = sessions.all().into_iter().filter(|(node, _)| is_of_team(state, *node));
+    let known =
+        BTreeMap::from_iter(nodes.flat_map(|(_, connected)| connected.snapshot().facts.bases.clone()));
+    let may_contain = |tuned: &&ModelRecord| match known.get(&tuned.digests.weights) {
+        Some(weights) => *weights == base.digests.weights,
+        None => {
+            tuned.digests.has_adapter()
+                && !tuned.is_unrelated_to(base)
+                && tuned.weight_bytes >= base.weight_bytes
+        }
+    };
+    state.catalogue.values().filter(may_contain).map(|tuned| tuned.name.clone()).collect()
 }
 
 /// A version that the catalogue lacks counts only on an operator's machine, which may make it the catalogue's.

@@ -75,6 +75,7 @@ fn node(
         loading: snapshot.progress.iter().filter(|one| !one.is_copy).map(|one| one.model.clone()).collect(),
         dormant: snapshot.facts.dormant.iter().cloned().collect(),
         folder_problem: snapshot.facts.folder_problem.clone(),
+        unreadable: snapshot.facts.unreadable.iter().cloned().collect(),
         keys_save_error: snapshot.facts.keys_save_error.clone(),
         plain_http_port: snapshot.facts.plain_http_port,
         selftest_problem: snapshot.facts.selftest_problem.clone(),

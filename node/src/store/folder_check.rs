@@ -1,12 +1,9 @@
 //! Checks whether this process can use the store's folder. A command cannot tell: macOS lets Terminal read an external
 //! disk, and denies it to a service.
 
-use std::collections::BTreeSet;
-use std::io::Read;
 use std::path::Path;
 use std::{fs, io};
 
-use pomona_common::ModelName;
 use pomona_common::protocol::folder_problem::FolderProblem;
 use pomona_store::links::DanglingLink;
 
@@ -21,23 +18,6 @@ pub(super) fn problem_of(models: &Path) -> Option<FolderProblem> {
     }
     let folder = fs::read_link(models).unwrap_or_else(|_| models.to_owned());
     Some(FolderProblem::Unreadable { folder: text(&folder), error: error.to_string() })
-}
-
-/// The models whose weights cannot be read. A scan keeps them listed, so that a loaded one goes on answering.
-pub(super) fn unreadable_models<'a>(
-    models: &Path,
-    names: impl Iterator<Item = &'a ModelName>,
-) -> BTreeSet<ModelName> {
-    let open_all = |name: &ModelName| -> io::Result<()> {
-        for entry in fs::read_dir(models.join(name.as_folder()))? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "safetensors") {
-                fs::File::open(path)?.read_exact(&mut [0])?;
-            }
-        }
-        Ok(())
-    };
-    names.filter(|name| open_all(name).is_err()).cloned().collect()
 }
 
 #[cfg(test)]

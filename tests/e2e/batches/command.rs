@@ -54,10 +54,11 @@ fn spreadsheet(machine: &Machine, folder: &Path) {
     let (code, out, errors) = run("Rate {text}");
     assert_eq!(code, 0, "{out}{errors}");
     assert!(out.contains("fruit.answers.csv") && out.contains("tokens"), "{out}");
-    let rows = format!("1;{first};'{formula};\r\n2;{second};\"{split}\";\r\n3;{third};{plain};\r\n");
+    let rows =
+        format!("1;{first};'{formula};;true\r\n2;{second};\"{split}\";;true\r\n3;{third};{plain};;true\r\n");
     assert_eq!(
         fs::read_to_string(folder.join("fruit.answers.csv")).unwrap(),
-        format!("\u{feff}id;text;answer;error\r\n{rows}")
+        format!("\u{feff}id;text;answer;error;answer_cut\r\n{rows}")
     );
 }
 

@@ -4,7 +4,7 @@ use pomona_tests::batches::{CHAT, Client, assert_billed_once, create_key, input,
 use pomona_tests::{MODEL, Machine, SOON, agent, eventually, greedy};
 use serde_json::Value;
 
-use crate::coordinators::founder;
+use crate::coordinators::{founder, open_founder};
 use crate::sleep::{seen, wait_for_reports};
 
 const LINES: usize = 8;
@@ -29,7 +29,7 @@ fn node(coordinator: &Machine, name: &str, role: &[&str], engine: &str) -> Machi
 
 #[test]
 fn running_lines_leave_a_slow_mac_and_each_has_one_result_and_one_charge() {
-    let coordinator = founder();
+    let coordinator = open_founder();
     let _slow = node(&coordinator, "slow", &["--role", "rack"], SLOW_ENGINE);
     let key = &create_key(&coordinator, "night", &[]);
     let client = Client { port: coordinator.coordinator, key };

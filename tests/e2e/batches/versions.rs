@@ -49,7 +49,7 @@ fn all_vectors_of_a_job_come_from_the_updated_model() {
     machine.start_up("mlx");
     let body = json!({ "model": "embedding", "input": "pears" });
     let first_number = |answer: &Value| answer["data"][0]["embedding"][0].as_f64();
-    let open = Client { port: machine.coordinator, key: "none" };
+    let open = Client { port: machine.node, key: "none" };
     let direct = || first_number(&open.call("POST", EMBEDDINGS, &body).1);
     eventually("it answers", SOON, || direct().is_some());
     let old = direct().unwrap();

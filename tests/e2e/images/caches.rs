@@ -67,6 +67,7 @@ fn assert_same_answer(reused: &Value, cold: &Value) {
 fn reuses_only_the_same_image(model: &str) {
     let [picture, other] = pictures();
     let mut machine = machine(&[model]);
+    machine.admit_guests();
     start(&mut machine, &[model]);
     let with_other = ask(&machine, &conversation(model, &other, 0));
     let first_turn = conversation(model, &picture, 0);

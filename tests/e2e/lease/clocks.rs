@@ -150,6 +150,8 @@ fn a_certificate_expires_only_by_a_clock_that_is_ahead() {
 #[test]
 fn jump_of_the_clock_deletes_nothing_until_it_has_lasted() {
     let mut coordinator = Machine::with_clocks();
+    // The file must outlast the key.
+    coordinator.admit_guests();
     start(&mut coordinator);
     let machine = rented(&coordinator, "rented", &json!({ "ends_in_s": 48 * 3600 }));
     let (port, key) = (coordinator.coordinator, create_key(&coordinator, "brief", &["--days", "1"]));

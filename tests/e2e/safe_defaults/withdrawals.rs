@@ -184,7 +184,8 @@ fn a_member_that_joined_after_the_backup_repeats_ended_secrets_and_marks_of_priv
     let marks = |office: &Machine| {
         let keys = office.json(&["key", "list"]);
         let private = keys.as_array().unwrap().iter().filter(|key| key["terms"]["private"] == true);
-        let models = office.admin("GET", "/admin/v1/clouds", &Value::Null).unwrap().1["private"].clone();
+        let models =
+            office.admin("GET", "/admin/v1/clouds", &Value::Null).unwrap().1["private_models"].clone();
         json!([private.map(|key| key["name"].clone()).collect::<Value>(), models])
     };
 

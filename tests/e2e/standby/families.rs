@@ -7,7 +7,7 @@ use super::{
     MADE, MIN_CACHED_SHARE, VERY_LONG, ask, ask_cached, kill_maker, share, start, start_rack, turn,
     wait_for_copies,
 };
-use crate::coordinators::founder;
+use crate::coordinators::open_founder;
 use crate::families::serve;
 use crate::tiny;
 
@@ -44,7 +44,7 @@ fn real_engine_answers_with_each_further_family() {
 
 fn is_cached_after_a_move_and_a_restart(family: &str) {
     println!("{family}");
-    let coordinator = founder();
+    let coordinator = open_founder();
     let port = coordinator.coordinator;
     let mut nodes = start_rack(&coordinator, family, &["one", "two"]);
     let first = ask(port, &turn("Rule", VERY_LONG, 0));

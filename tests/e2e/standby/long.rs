@@ -3,10 +3,10 @@
 use super::{
     DEFERRED, LONG, MADE, RECURRENT, WINDOWED, ask, ask_cached, kill_maker, start_rack, turn, wait_for_copies,
 };
-use crate::coordinators::founder;
+use crate::coordinators::open_founder;
 
 fn is_copied_when_idle(family: &str) {
-    let coordinator = founder();
+    let coordinator = open_founder();
     let mut nodes = start_rack(&coordinator, family, &["one", "two", "three"]);
     let first = ask(coordinator.coordinator, &turn("Rule", LONG, 0));
     wait_for_copies(&coordinator, &[DEFERRED], 1);

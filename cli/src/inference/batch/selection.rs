@@ -40,7 +40,9 @@ pub(super) fn split_answer(object: &Object<'_>) -> anyhow::Result<(String, Strin
     let [answer, error] = ["answer", "error"].map(|name| position(&object.names, &[name.to_owned()]));
     let (answer, error) =
         answer.zip(error).with_context(|| format!("it lacks the members answer, error. {NO_ANSWERS}"))?;
-    let cut = position(&object.names, &[CUT_MARK.to_owned()]);
+    // A member of the user's own may have that name.
+    let is_mark = |cut: &usize| *cut > answer && matches!(object.text(*cut).as_deref(), Ok("true" | "false"));
+    let cut = position(&object.names, &[CUT_MARK.to_owned()]).filter(is_mark);
     let added = Vec::from_iter([answer, error].into_iter().chain(cut));
     Ok((object.without(&added), object.text(error)?))
 }

@@ -18,7 +18,8 @@ pub fn hidden_private_model(
 }
 
 /// The model that clients have meant by a name which no model has: an alias's, or a private one that has the name in another
-/// notation. The alias `*` covers every new name, which says nothing of clients. A removed model's name keeps its privacy.
+/// notation. The alias `*` covers every new name, which says nothing of clients, except for `default`, which invitations ask for.
+/// A removed model's name keeps its privacy.
 pub fn former_model(
     name: &str,
     models: &[ModelRecord],
@@ -29,7 +30,7 @@ pub fn former_model(
         return None;
     }
     let mut specific = aliases.clone();
-    specific.models.retain(|alias, _| alias.as_str() != "*" || name == "*");
+    specific.models.retain(|alias, _| alias.as_str() != "*" || matches!(name, "*" | "default"));
     let removed = || private.iter().find(|model| model.as_str().eq_ignore_ascii_case(name));
     let by_notation = || {
         let found = resolve_model(name, models).filter(|_| aliases.find(name).is_none());
@@ -83,5 +84,9 @@ mod tests {
                 "{new}"
             );
         }
+
+        aliases.models.insert("*".parse().unwrap(), name("acme/Secret"));
+        let is_hiding = |new| hidden_private_model(&name(new), &models, &aliases, &private).is_some();
+        assert_eq!(["default", "other"].map(is_hiding), [true, false]);
     }
 }

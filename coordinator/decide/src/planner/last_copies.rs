@@ -111,8 +111,8 @@ fn only_planned_on(
     copies.into_values().collect()
 }
 
-/// The models that may be on the absent disk of a connected node: no other node is known to have them.
-fn perhaps_only_on<'a>(
+/// The models that may be on a disk which cannot be asked, as that of a stopped node: no node is known to have them.
+pub fn perhaps_only_on<'a>(
     state: &'a ClusterState,
     inventory: &'a Inventory,
     node: NodeId,

@@ -187,7 +187,7 @@ impl fmt::Display for Rejected {
             Rejected::CopyWaits(wait) => wait.fmt(f),
             Rejected::ComputesWrongly => f.write_str("its self-test has found wrong values: see `pomona status`"),
             Rejected::TooOld => f.write_str("its Pomona applies no adapters: update it"),
-            Rejected::NoFolder => f.write_str("its models' folder is missing or unreadable: see `pomona status`"),
+            Rejected::NoFolder => f.write_str("its models' folder is missing or unreadable, or this model's: see `pomona status`"),
             Rejected::NoDisk { need, room } => {
                 write!(f, "needs {} of disk, room for {}", Gib(*need), Gib(*room))
             }
