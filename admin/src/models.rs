@@ -172,7 +172,7 @@ pub struct UpdateProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredModel {
     pub model: ModelName,
-    /// Set if it stays on its node, for lack of an operator's grant or agreement: the name of the team whose meaning it would change.
+    /// The name of the team that `model` would take. Set if `model` stays on its node for lack of an operator's grant or agreement.
     pub taken_name: Option<String>,
 }
 
@@ -211,7 +211,7 @@ pub struct Copies {
     /// Those of them whose owners decline other people's requests, so that the team cannot get their copies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub declining: Vec<String>,
-    /// Those of them that cannot read their copies.
+    /// The `nodes` that cannot read their copies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreadable: Vec<String>,
     /// Nodes whose stores are unknown.

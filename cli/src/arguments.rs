@@ -297,7 +297,7 @@ pub(crate) enum Command {
     },
     /// Talk to a model; the answer streams into the terminal. POMONA_API_KEY is sent if it is set.
     ///
-    /// It reads piped input as `run` does.
+    /// Piped input goes before the message, as with `run`.
     Chat(Chat),
     /// Answer every row of a CSV or JSONL file, in a job that outlives this command.
     ///

@@ -37,6 +37,8 @@ struct Site {
 impl Site {
     fn start(engine: &'static str, nodes: usize) -> Self {
         let mut coordinators = [(); 3].map(|()| Machine::empty());
+        // Direct requests must not count against the job's key.
+        coordinators[0].admit_guests();
         found(&mut coordinators, |first| vec!["--coordinator".into(), first.quic()]);
         let key = create_key(&coordinators[0], KEY_NAME, &[]);
         let mut site = Self { coordinators, nodes: Vec::new(), engine, key };

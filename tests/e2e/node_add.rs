@@ -175,7 +175,7 @@ fn one_command_adds_a_machine_and_later_updates_it() {
     let (cluster, host) = (Cluster::start("echo"), Host::start());
     let name = "Ada's $(touch x) \"mini\"; 9";
     // No hub has called the model public.
-    cluster.json(&["model", "place", MODEL, "--pool", "laptop", "--pool", "rack", "--pool", "rented"]);
+    assert!(cluster.pomona(&["model", "place", MODEL, "--pool=laptop", "--pool=rack", "--pool=rented"]).0);
 
     let added = host.add(&cluster, &["--role", "rented", "--lease-hours", "720", "--name", name]);
 

@@ -38,12 +38,11 @@ codex_folder() (
     rm -rf "$copy"; mkdir -p "$own/sessions"
   fi
   # Codex keeps its trust in a hook under the path of the hook's file, and would not run it from this folder.
-  # `exec` also lacks the profile, where a launched Codex saves new trust.
-  cat config.toml "$own/pomona-launch.config.toml" 2>/dev/null | own=$own users=$users awk '
+  cat config.toml pomona-launch.config.toml 2>/dev/null | own=$own users=$users awk '
     BEGIN { head = "[hooks.state.\""; users = head ENVIRON["users"] "/"; own = head ENVIRON["own"] "/" }
     /^\[/ { key = ""; sub(/\]$/, "") }
-    index($0, own) == 1 { key = substr($0, length(own) + 1); known[key]; state[key] = "" }
-    index($0, users) == 1 && !(substr($0, length(users) + 1) in known) { key = substr($0, length(users) + 1); state[key] = "" }
+    index($0, own) == 1 { known[substr($0, length(own) + 1)] }
+    index($0, users) == 1 { key = substr($0, length(users) + 1); state[key] = "" }
     key != "" && /^(trusted_hash|enabled) = [^#]*$/ { state[key] = state[key] (state[key] == "" ? "" : ",") $0 }
-    END { printf "{"; for (key in state) printf "%s\"%s/%s={%s}", (n++ ? "," : ""), ENVIRON["own"], key, state[key]; print "}" }'
+    END { printf "{"; for (key in state) if (!(key in known)) printf "%s\"%s/%s={%s}", (n++ ? "," : ""), ENVIRON["own"], key, state[key]; print "}" }'
 )

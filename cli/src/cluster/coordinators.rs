@@ -282,7 +282,7 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
 /// Marks this machine's coordinator, so that the next start makes a plain node of the machine.
 fn retire(config: &Config, number: u64) -> anyhow::Result<()> {
     coordinator_credentials::mark_removed(&pomona_coordinator::authority_folder(config))?;
-    // That start may never come. A coordinator that has lost its state may have the last copy of these files.
+    // The machine may never start again. A coordinator that has lost its state may have the last copy of these files.
     let state = config.state_folder();
     if !pomona_coordinator::is_still_lost(&state) {
         or_absent(std::fs::remove_dir_all(state.coordinator_blobs()))

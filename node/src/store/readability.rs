@@ -68,6 +68,10 @@ fn read_each_file(folder: &Path) -> io::Result<()> {
     };
     for entry in entries {
         let path = entry?.path();
+        // Finder and other programs leave hidden files, which no load reads.
+        if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".")) {
+            continue;
+        }
         let read = fs::metadata(&path)
             .and_then(|file| if file.is_file() { fs::File::open(&path)?.read(&mut [0]) } else { Ok(0) });
         match read {
@@ -89,7 +93,9 @@ mod tests {
             fs::create_dir_all(models.path().join(name).join("1_Pooling"))?;
             fs::write(models.path().join(name).join("empty"), "")?;
         }
-        std::os::unix::fs::symlink("gone", models.path().join("broken/tokenizer.json"))?;
+        for file in ["broken/tokenizer.json", "whole/.DS_Store"] {
+            std::os::unix::fs::symlink("gone", models.path().join(file))?;
+        }
 
         let names = ["whole", "broken", "deleted"].map(|name| name.parse::<ModelName>().unwrap());
         let unreadable = Unreadable::default();

@@ -63,7 +63,7 @@ fn job_survives_its_leader_and_a_holder_and_is_billed_once() {
     let machines = survivor.batch(&id)["pomona"]["machines"].to_string();
     assert!(machines.contains("mini") && machines.contains("hired"), "{machines}");
     assert_refused(rented.node, (401, "missing_api_key"));
-    assert!(!rented.path("blobs").exists(), "{:?}", blobs(&rented));
+    assert!(blobs(&rented).is_empty(), "{:?}", blobs(&rented));
     coordinators.iter_mut().for_each(Machine::kill);
     assert_refused(rack.node, (503, "no_coordinator"));
 }
