@@ -215,8 +215,8 @@ def check(agent: str, way: str, pomona: Endpoint, programs: Path, packages: Path
     def is_answered(text: str) -> bool:
         return any(text in seen.text and seen.status == http.HTTPStatus.OK for seen in ours.seen)
 
-    # Only `launch` reads OpenCode's own agents. Otherwise they fail, as the manual says.
-    has_subagents = agent != "opencode" or way == "launch"
+    # Only `launch` reads OpenCode's own agents, and Codex's recipe lacks the user's folder, as the manual says.
+    has_subagents = way == "launch" or (way == "printed line" and agent != "opencode")
     verdicts = {
         "a prompt reached the cloud": any("quince" in seen.text for seen in cloud.seen),
         "the user's key reached Pomona": any(USERS_KEY in seen.text for seen in ours.seen),

@@ -113,7 +113,10 @@ fn run_pulls_a_model_once_and_chats_with_it() {
     machine.set("HF_ENDPOINT", &hub.url);
     machine.set("no_proxy", "127.0.0.1");
     machine.start_up("echo");
-    eventually("it leads", SOON, || crate::coordinators::leads(&machine));
+    let question = json!({ "model": AT_HUB, "prompt": "Hello" });
+    eventually("its node has the catalogue", SOON, || {
+        crate::coordinators::leads(&machine) && post_to(machine.node, "/v1/completions", &question).0 == 404
+    });
     for hub in [hub.url.clone(), format!("http://127.0.0.1:{}", pomona_tests::free_port())] {
         machine.set("HF_ENDPOINT", hub);
         let (ok, out, errors) = machine.pomona(&["run", AT_HUB, "Hello", "--max-tokens", "3"]);
