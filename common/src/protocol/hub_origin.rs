@@ -21,7 +21,7 @@ pub struct HubOrigin {
     /// The files came from a path or a private repository, so only an operator sends them to a rented node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unpublished: bool,
-    /// For a fine-tune, the digest of its base's weights. It is private if a model with those weights is.
+    /// The digest of the weights of a fine-tune's base. A private model with those weights makes the fine-tune private.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub base: Option<String>,
 }
@@ -40,7 +40,7 @@ impl HubOrigin {
         Self { is_unpublished: true, ..Self::default() }
     }
 
-    /// Whether it keeps the model from rented nodes, or may do so.
+    /// Whether this record keeps the model from rented nodes, or may do so.
     pub fn restricts(&self) -> bool {
         self.is_unpublished || self.base.is_some()
     }

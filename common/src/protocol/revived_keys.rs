@@ -17,9 +17,9 @@ pub struct RevivedKeys {
     pub unlisted: BTreeMap<KeyId, FormerList>,
     /// The node knows that a rotation has replaced the secret that these have now.
     pub rotated: BTreeMap<KeyId, ReplacedSecret>,
-    /// These had another secret in an earlier epoch.
+    /// Keys that had another secret in an earlier epoch.
     pub other_secrets: BTreeMap<KeyId, OtherSecret>,
-    /// These are not private, and were at a position in an earlier epoch.
+    /// Keys that are not private, and were at a position in an earlier epoch.
     pub private_keys: BTreeMap<KeyId, u64>,
     /// The latest position at which each model was private, unless the node has seen an operator end that.
     pub private_models: BTreeMap<ModelName, u64>,

@@ -89,7 +89,7 @@ impl Snapshot {
         self.stored.iter().any(|own| own.is_same_version(record))
     }
 
-    /// Whether it can read the files of a model that it lists.
+    /// Whether the node can read the files of a listed model.
     pub(crate) fn can_read(&self, model: &ModelName) -> bool {
         self.facts.folder_problem.is_none() && !self.facts.unreadable.contains(model)
     }

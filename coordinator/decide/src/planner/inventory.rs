@@ -129,7 +129,7 @@ pub struct NodeSessionView<'a> {
 }
 
 impl NodeInventory {
-    /// Whether the node has a copy that it can read. It goes on listing one that it cannot, which may still be loaded.
+    /// Whether the node has a readable copy. `stored` also lists unreadable copies, which may still be loaded.
     pub(crate) fn keeps(&self, model: &ModelRecord) -> bool {
         self.can_read(&model.name) && self.stored.iter().any(|own| own.is_same_version(model))
     }
