@@ -22,7 +22,7 @@ pub const EXPLAIN: Endpoint<(), Explanation, 1> =
 pub const CHANGE_POLICY: Endpoint<PolicyChange, PolicySet, 1> =
     Endpoint::patch("/admin/v1/models/{*name}", Access::Operator);
 /// Keeps a model off clouds and rented machines, or ends that.
-pub const SET_PRIVATE: Endpoint<Privacy, Withdrawal<Changed>, 1> =
+pub const SET_PRIVATE: Endpoint<Privacy, Withdrawal<PrivacySet>, 1> =
     Endpoint::put("/admin/v1/private/{*model}", Access::Operator);
 /// Cordons, drains or opens a node.
 pub const SET_AVAILABILITY: Endpoint<AvailabilityChange, Changed, 1> =
@@ -165,6 +165,14 @@ pub enum VerdictKind {
 #[serde(deny_unknown_fields)]
 pub struct Privacy {
     pub private: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivacySet {
+    pub changed: bool,
+    /// The fine-tunes that became private with their base.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fine_tunes: Vec<ModelName>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 pub(crate) mod awake;
 pub(crate) mod installation;
 pub(crate) mod interrupt;
+pub(crate) mod job_files;
 pub(crate) mod lasting_warnings;
 pub(crate) mod log_rotation;
 pub(crate) mod machine;

@@ -2,7 +2,6 @@
 
 pub(crate) mod backup;
 mod former_coordinator;
-mod job_files;
 pub(crate) mod join;
 pub(crate) mod leave;
 pub(crate) mod restore;

@@ -29,6 +29,7 @@ mod own_copies;
 mod placement;
 mod prune;
 mod pulls;
+mod readable_copies;
 mod routes;
 mod sampling;
 mod slo;

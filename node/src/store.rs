@@ -224,10 +224,6 @@ impl Store {
         self.origins.lock().bases.clone()
     }
 
-    pub(crate) fn unreadable(&self) -> BTreeSet<ModelName> {
-        self.unreadable.get()
-    }
-
     pub(crate) fn folder_problem(&self) -> Option<FolderProblem> {
         self.folder_problem.lock().clone()
     }

@@ -248,6 +248,7 @@ fn a_fine_tune_is_private_with_its_base_and_loses_its_adapter_only_with_a_warnin
         team.json(&["cloud", "private", model, "--no"]);
     }
     assert_eq!(private(&team), json!(["offline"]));
+    assert!(team.pomona(&["cloud", "private", "base"]).1.contains("now private too: early."));
 
     let plain = team.path("plain");
     tiny::write(&plain, "q4");

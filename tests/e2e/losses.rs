@@ -118,6 +118,8 @@ fn a_mac_that_cannot_read_its_models_keeps_no_copy_and_a_macs_removal_names_what
     assert!(!removal().contains("limited"));
 
     std::os::unix::fs::symlink("gone", mini.path("node/models/m/vocab.json")).unwrap();
+    // The mini's periodic check has had no time to find the fault.
+    assert!(team.pomona(&["model", "prune", "--yes"]).0 && team.path("node/models/m").exists());
     eventually("the file is named", SOON, || {
         team.pomona(&["status"]).1.contains("cannot read its copy of m")
     });

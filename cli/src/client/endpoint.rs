@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use pomona_admin::tools::API_KEY_VARIABLE;
+use pomona_api::Denied;
 use pomona_cluster_config::{Config, STARTER_MODEL};
 use pomona_common::{ModelTask, sse};
 use serde::de::DeserializeOwned;
@@ -284,7 +285,9 @@ impl Endpoint {
         };
         match (status, &self.key) {
             // No key opens that port.
-            _ if error.message.contains("rented machine's endpoint") => Err(anyhow::Error::msg(error)),
+            _ if error.message == Denied::Rented { has_key: false }.to_string() => {
+                Err(anyhow::Error::msg(error))
+            }
             (StatusCode::UNAUTHORIZED, _) if self.is_remote => {
                 bail!(
                     "{error} (ask its operator for a key, and put {API_KEY_VARIABLE}=KEY before this command)"

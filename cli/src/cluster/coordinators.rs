@@ -18,7 +18,7 @@ use pomona_link::coordinator_credentials::RemovalState;
 use crate::arguments::CoordinatorCommand;
 use crate::client::admin::{self, user};
 use crate::cluster::{handover, job_losses, membership, usage_copy};
-use crate::host::installation::or_absent;
+use crate::host::job_files;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::settings::running_config;
@@ -282,12 +282,10 @@ fn hand_over(config: &Config) -> anyhow::Result<()> {
 /// Marks this machine's coordinator, so that the next start makes a plain node of the machine.
 fn retire(config: &Config, number: u64) -> anyhow::Result<()> {
     coordinator_credentials::mark_removed(&pomona_coordinator::authority_folder(config))?;
-    // The machine may never start again. A coordinator that has lost its state may have the last copy of these files.
+    // The machine may never start again.
     let state = config.state_folder();
-    if !pomona_coordinator::is_still_lost(&state) {
-        or_absent(std::fs::remove_dir_all(state.coordinator_blobs()))
-            .context("cannot delete batch jobs' files: the next start tries again")?;
-    }
+    job_files::delete_of_removed(&state, pomona_coordinator::is_still_lost(&state))
+        .context("cannot delete batch jobs' files: the next start tries again")?;
     let is_service = service::is_installed(config, Part::Coordinator);
     let start = if is_service { "pomona up --service" } else { "pomona up" };
     tables::say(&format!(

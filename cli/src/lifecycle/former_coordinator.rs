@@ -10,7 +10,7 @@ use pomona_coordinator::CoordinatorError;
 use pomona_link::coordinator_credentials::RemovalState;
 use pomona_link::{GivenAddresses, coordinator_credentials};
 
-use crate::host::installation::or_absent;
+use crate::host::job_files;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::runtime;
@@ -69,10 +69,7 @@ fn convert(config: &Config) -> anyhow::Result<()> {
     let given_addresses = given.read()?;
     pomona_node::issue_own_membership(config, addresses)?;
 
-    // A lost coordinator may have the last copy, and could not hand it over.
-    if !is_lost {
-        or_absent(fs::remove_dir_all(own.coordinator_blobs()))?;
-    }
+    job_files::delete_of_removed(&own, is_lost)?;
     let aside = own.former_coordinator(pomona_clocks::wall_s());
     fs::create_dir_all(&aside)?;
     let former = StateFolder::new(&aside);
@@ -86,7 +83,7 @@ fn convert(config: &Config) -> anyhow::Result<()> {
             durable::rename(&folder, &place)?;
         }
     }
-    super::job_files::exclude_from_backups(&own);
+    job_files::exclude_from_backups(&own);
     given.write(&given_addresses)?;
     fs::remove_file(former.authority_key())?;
     let kept = if is_lost { "logs and batch jobs' files" } else { "logs" };

@@ -19,6 +19,7 @@ use pomona_node::Node;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::configure::variables;
+use crate::host::job_files;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::process::stop;
@@ -99,7 +100,7 @@ async fn run_parts(
     {
         former_coordinator::become_node(config)?;
     }
-    super::job_files::exclude_from_backups(&config.state_folder());
+    job_files::exclude_from_backups(&config.state_folder());
     let is_up = parts == Parts::Both;
     let parts = if is_up && is_plain_node(config) { Parts::Node } else { parts };
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -149,7 +150,7 @@ async fn run_parts(
 
         tracing::info!("this machine has joined anew: restarting its node");
         shut_down(None, node.take()).await;
-        super::job_files::exclude_from_backups(&config.state_folder());
+        job_files::exclude_from_backups(&config.state_folder());
         match store_node::replace(config, authority.clone()).await {
             Ok(started) => node = Some(started),
             Err(error) => break Err(error.into()),

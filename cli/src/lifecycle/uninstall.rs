@@ -6,12 +6,13 @@ use pomona_cluster_config::Config;
 use crate::arguments::Uninstall;
 use crate::cluster::job_losses;
 use crate::host::installation::{Installation, or_absent};
+use crate::host::job_files;
 use crate::host::machine::Machine;
 use crate::host::part::Part;
 use crate::host::process;
 use crate::host::service::control::{self, Installed};
+use crate::lifecycle::leave;
 use crate::lifecycle::update::saved_state;
-use crate::lifecycle::{job_files, leave};
 use crate::terminal::prompt::require_yes;
 use crate::terminal::tables;
 

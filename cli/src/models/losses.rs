@@ -10,8 +10,9 @@ use crate::client::admin;
 use crate::terminal::format::printable;
 use crate::terminal::{prompt, tables};
 
-/// This machine's models can be changed without the cluster, so a frozen coordinator must not hold that up.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(5);
+/// This machine's models can be changed without the cluster, so a frozen coordinator must not hold that up. A working
+/// one waits up to 5 s for the Macs that keep a copy.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Who decides whether a command goes on despite its losses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -185,22 +185,15 @@ pub(crate) fn place(config: &Config, place: &Place) -> anyhow::Result<()> {
 
 /// Runs `pomona cloud private`.
 pub(crate) fn set_private(config: &Config, model: &str, private: bool) -> anyhow::Result<()> {
-    let marked = || Some(admin::call(config, &pomona_admin::clouds::LIST, [], &()).ok()?.private_models);
-    let before = marked();
     let set = admin::call(config, &api::SET_PRIVATE, [&model], &Privacy { private })?;
     tables::say(&if private {
         format!("{model} is private: its prompts go to no cloud and to no rented Mac.")
     } else {
         format!("{model} is not private: its prompts follow the fallback lists.")
     });
-    if let Some((before, after)) =
-        before.zip(marked()).filter(|(before, after)| after.len() > before.len() + 1)
-    {
-        let new = Vec::from_iter(after.iter().filter(|name| !before.contains(name)).map(ToString::to_string));
-        tables::say(&format!(
-            "With the fine-tunes that may contain its weights, these are now private: {}.",
-            new.join(", ")
-        ));
+    if !set.outcome.fine_tunes.is_empty() {
+        let names = Vec::from_iter(set.outcome.fine_tunes.iter().map(ToString::to_string)).join(", ");
+        tables::say(&format!("These fine-tunes may contain its weights, and are now private too: {names}."));
     }
     warn_of_unconfirmed(&set.unconfirmed, "let a rented Mac answer for it");
     // The mark is set, so a failed look at the copies is no error.

@@ -89,7 +89,7 @@ pub use http::error::{Dialect, ErrorReply, RetryCause, json_response};
 pub use http::routes::{ROUTES, RouteRow};
 pub use http::server::{HttpServer, listen};
 pub use pipeline::fill::fill_body;
-pub use pomona_keys::PREFIX as KEY_PREFIX;
+pub use pomona_keys::{Denied, PREFIX as KEY_PREFIX};
 pub use protocols::ollama::timestamp;
 pub use request::client::PROGRESS_HEADER;
 pub use request::fields;

@@ -16,7 +16,7 @@ pub enum StoreRequest {
         source: String,
         token: Option<HubToken>,
     },
-    /// Asks for the state of the latest download.
+    /// Asks for the state of the latest download. Unless one runs, the node first reads its stored copy.
     PullState(ModelName),
     /// Deletes the model and its partial downloads.
     Remove(ModelName),
@@ -49,4 +49,6 @@ pub enum StoreReply {
     },
     Done,
     Failed(String),
+    /// The node lists the model, but could not read its files just now.
+    Unreadable,
 }

@@ -6,7 +6,7 @@ use pomona_admin::Changed;
 use pomona_admin::placement::{self as api, AvailabilityChange, LastCopy, NodeHoldings};
 use pomona_clocks::wall_s;
 use pomona_common::NodeId;
-use pomona_decide::{Availability, ClusterState, Command, last_copies, last_copies_on};
+use pomona_decide::{Availability, ClusterState, Command, Inventory, last_copies, last_copies_on};
 
 use super::membership::{find, name_of};
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, write};
@@ -27,11 +27,10 @@ pub(super) fn at_risk(admin: &Admin) -> Vec<LastCopy> {
 }
 
 /// The models that would be lost if a node left now.
-pub(super) fn lost_with(admin: &Admin, node: NodeId) -> Vec<LastCopy> {
-    let state = admin.backend.replica.known();
-    let (inventory, now_s) = (inventory(&admin.backend.sessions), wall_s());
-    let ordered = last_copies(&state, &inventory, now_s);
-    let mut copies = last_copies_on(&state, &inventory, node, now_s);
+pub(super) fn lost_with(admin: &Admin, inventory: &Inventory, node: NodeId) -> Vec<LastCopy> {
+    let (state, now_s) = (admin.backend.replica.known(), wall_s());
+    let ordered = last_copies(&state, inventory, now_s);
+    let mut copies = last_copies_on(&state, inventory, node, now_s);
     for copy in &mut copies {
         // Nothing is copied from a node that is not departing yet.
         let order = ordered.iter().find(|order| order.model == copy.model);
@@ -64,7 +63,7 @@ async fn holdings(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Nod
     let loaded = engine.into_iter().flat_map(|engine| engine.models.keys());
     let target = state.plan.nodes.get(&node).into_iter();
     let models: BTreeSet<_> = target.flat_map(|target| target.models.keys()).chain(loaded).collect();
-    let mut last_copies = lost_with(&admin, node);
+    let mut last_copies = lost_with(&admin, &inventory(&admin.backend.sessions), node);
     if admin.rented_node().is_some() {
         for copy in &mut last_copies {
             hide_other_nodes(copy, &name);

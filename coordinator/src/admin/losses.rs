@@ -11,6 +11,7 @@ use pomona_admin::batches;
 use pomona_admin::losses::{self as api, Loss, NameChange};
 use pomona_admin::models::RemovalScope;
 use pomona_api::Backend;
+use pomona_common::NodeId;
 use pomona_decide::Command;
 use pomona_decide::planner::perhaps_only_on;
 
@@ -18,16 +19,16 @@ use self::rules::Cluster;
 pub(super) use self::rules::privacy_lost_with;
 use super::last_copies::lost_with;
 use super::membership::named;
-use super::models::copies;
+use super::models::{copies, holders};
+use super::readable_copies::{checked_inventory, readable_on};
 use super::{AdminCaller, AdminError, Routes, bad_request, not_found};
 use crate::batches::waiting;
-use crate::nodes::inventory::inventory;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().add(&api::LIST, |admin, [change], ()| std::future::ready(list(&admin, &change)))
+    Routes::new().add(&api::LIST, |admin, [change], ()| async move { list(&admin, &change).await })
 }
 
-fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
+async fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
     let change =
         serde_json::from_str(change).map_err(|error| bad_request(format!("invalid `change`: {error}")))?;
     let (backend, state) = (&admin.backend, admin.backend.replica.known());
@@ -50,7 +51,8 @@ fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
         NameChange::Add { model } => cluster.of_new_model(&model),
         NameChange::Replace { model } => cluster.of_replacement(&model, &copies(admin, &model)),
         NameChange::RemoveNode { node } => {
-            let (node, inventory) = (named(&state, &node).map_err(not_found)?, inventory(&backend.sessions));
+            let node = named(&state, &node).map_err(not_found)?;
+            let inventory = checked_inventory(admin, node).await;
             let mut losses = Vec::new();
             for copy in perhaps_only_on(&state, &inventory, node).filter(|_| !inventory.contains_key(&node)) {
                 let text =
@@ -58,7 +60,7 @@ fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
                 losses.push(Loss::new(api::LossKind::AbsentHolders, text));
                 losses.extend(cluster.of_stranded(&copy.model));
             }
-            for copy in lost_with(admin, node) {
+            for copy in lost_with(admin, &inventory, node) {
                 let text = format!("The last copy of {} will be lost.", copy.model);
                 losses.push(Loss::new(api::LossKind::Copies, text));
                 losses.extend(cluster.of_stranded(&copy.model));
@@ -78,9 +80,16 @@ fn list(admin: &AdminCaller, change: &str) -> Result<Vec<Loss>, AdminError> {
                         .collect(),
                 ),
             };
+            let mut copies = copies(admin, &model);
+            let is_kept = |id: &NodeId| {
+                cleared.as_ref().is_some_and(|cleared| !cleared.contains(&state.node_name(*id)))
+            };
+            let keepers = BTreeSet::from_iter(holders(admin, &model).into_keys().filter(is_kept));
+            let readable = readable_on(admin, keepers.clone(), &model).await;
+            copies.unreadable.extend(keepers.difference(&readable).map(|id| state.node_name(*id)));
             let keeps_pools = backend.replica.too_new(&Command::RetireModel(model.clone())).is_none();
             let removal = rules::Removal { model: &model, cleared, has_own_copy, keeps_pools };
-            cluster.of_removal(&removal, &copies(admin, &model))
+            cluster.of_removal(&removal, &copies)
         }
     };
     losses.retain(|loss| is_operator || !matches!(loss.kind, api::LossKind::Keys | api::LossKind::Jobs));

@@ -99,7 +99,7 @@ pub(super) async fn call_store(node: &Connected, request: StoreRequest) -> Resul
     serde_json::from_slice(&reply).map_err(|_| "sent an unreadable reply")
 }
 
-fn holders(admin: &Admin, model: &ModelName) -> Nodes {
+pub(super) fn holders(admin: &Admin, model: &ModelName) -> Nodes {
     let mut nodes = admin.backend.sessions.all();
     nodes.retain(|_, node| node.snapshot().stored_as(model).is_some());
     nodes
@@ -151,7 +151,7 @@ async fn remove_copies(
                 removal.removed.push(node);
                 cleared.push(*id);
             }
-            StoreReply::Idle | StoreReply::Pulling { .. } => {}
+            StoreReply::Idle | StoreReply::Pulling { .. } | StoreReply::Unreadable => {}
         }
     }
     if cleared.is_empty() && removal.failed.is_empty() && !state.catalogue.contains_key(&model) {

@@ -5,7 +5,7 @@ use std::future::{Ready, ready};
 
 use pomona_admin::placement::{
     self as api, Explanation, Holder, KeepSetting, MoveAction, Moves, NodeVerdict, PastPlan, Plan,
-    PlannedModel, Policy, PolicyChange, PolicySet, Privacy, ReplicasSetting, VerdictKind,
+    PlannedModel, Policy, PolicyChange, PolicySet, Privacy, PrivacySet, ReplicasSetting, VerdictKind,
 };
 use pomona_admin::withdrawal::{Unconfirmed, Withdrawal};
 use pomona_admin::{Changed, unknown_name};
@@ -202,32 +202,35 @@ async fn set_private(
     admin: AdminCaller,
     [name]: [String; 1],
     privacy: Privacy,
-) -> Result<Withdrawal<Changed>, AdminError> {
+) -> Result<Withdrawal<PrivacySet>, AdminError> {
     let state = current(&admin).await?;
     let private = privacy.private;
     // The mark outlasts a model's removal, and can still be taken off.
     let marked = state.clouds.private.iter().filter(|_| !private);
     let model = model_named(state.catalogue.keys().chain(marked), &name).map_err(conflict)?;
     keeps_private(&state, (&model, private), &state.placement.policy(&model)).map_err(bad_request)?;
-    let fine_tunes = private_bases::fine_tunes(&state, &admin.backend.sessions);
-    if let Some((_, base)) = fine_tunes.iter().find(|(fine_tune, _)| !private && *fine_tune == model) {
+    let sessions = &admin.backend.sessions;
+    if !private
+        && let Some((_, base)) =
+            private_bases::fine_tunes(&state, sessions).iter().find(|(tuned, _)| *tuned == model)
+    {
         return Err(conflict(format!(
             "`{model}` contains the weights of `{base}`, and so stays private while that model is"
         )));
     }
-    let outcome = write(&admin, Command::SetPrivate { model: model.clone(), private }).await?;
-    // The leader marks a fine-tune only once a node names its base, and that node may be away.
-    for tuned in private_bases::possible_fine_tunes(&state, &admin.backend.sessions, &model) {
-        if private && !state.clouds.is_private(&tuned) {
-            write(&admin, Command::SetPrivate { model: tuned, private }).await?;
-        }
+    let Changed { changed } = write(&admin, Command::SetPrivate { model: model.clone(), private }).await?;
+    if !private {
+        let outcome = PrivacySet { changed, fine_tunes: Vec::new() };
+        return Ok(Withdrawal { outcome, unconfirmed: Unconfirmed::default() });
     }
-    let unconfirmed = if private {
-        super::withdrawal::of_model(&admin, &state, &model).await
-    } else {
-        Unconfirmed::default()
-    };
-    Ok(Withdrawal { outcome, unconfirmed })
+    // The leader marks a fine-tune only once a node names its base, and that node may be away.
+    let mut fine_tunes = private_bases::possible_fine_tunes(&state, sessions, &model);
+    fine_tunes.retain(|tuned| !state.clouds.is_private(tuned));
+    for tuned in &fine_tunes {
+        write(&admin, Command::SetPrivate { model: tuned.clone(), private }).await?;
+    }
+    let unconfirmed = super::withdrawal::of_model(&admin, &state, &model).await;
+    Ok(Withdrawal { outcome: PrivacySet { changed, fine_tunes }, unconfirmed })
 }
 
 /// Refuses a policy that needs rented machines for a private model.

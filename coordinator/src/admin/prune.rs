@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use pomona_admin::models::{self as api, SpareCopy};
 use pomona_clocks::wall_s;
 use pomona_common::protocol::store::{StoreReply, StoreRequest};
@@ -13,6 +12,7 @@ use pomona_decide::planner::{Kept, PRUNE_ACTION, claim_detail, latest_claim, spa
 use super::audit::record_action;
 use super::membership::find;
 use super::models::{call_store, wait_for_rescan};
+use super::readable_copies::readable_on;
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, conflict, current, unavailable};
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
@@ -44,7 +44,7 @@ async fn prune(admin: AdminCaller, [node, name]: [String; 2], (): ()) -> Result<
     let (before, nodes) = (admin.backend.replica.known(), inventory(&admin.backend.sessions));
     // A needless claim would keep others from pruning.
     let holders = spare_copy(&before, &nodes, (id, &model), UNCLAIMED, wall_s()).map_err(kept)?;
-    if responding(&admin, holders, &model).await.is_empty() {
+    if readable_on(&admin, holders, &model).await.is_empty() {
         return Err(kept(Kept::LastCopy));
     }
 
@@ -56,7 +56,7 @@ async fn prune(admin: AdminCaller, [node, name]: [String; 2], (): ()) -> Result<
     })?;
     let nodes = inventory(&admin.backend.sessions);
     let holders = spare_copy(&state, &nodes, (id, &model), claim, wall_s()).map_err(kept)?;
-    let holders = responding(&admin, holders, &model).await;
+    let holders = readable_on(&admin, holders, &model).await;
     if holders.is_empty() {
         return Err(kept(Kept::LastCopy));
     }
@@ -80,15 +80,6 @@ async fn reporting(admin: &Admin, node: &str) -> Result<(NodeId, Arc<Connected>)
             admin.backend.replica.known().node_name(id)
         ))),
     }
-}
-
-/// Asks each holder, because the session of a machine that has just gone to sleep still looks open.
-async fn responding(admin: &Admin, holders: BTreeSet<NodeId>, model: &ModelName) -> BTreeSet<NodeId> {
-    let checks = holders.into_iter().map(|id| async move {
-        let node = admin.backend.sessions.get(id)?;
-        call_store(&node, StoreRequest::PullState(model.clone())).await.ok().map(|_| id)
-    });
-    join_all(checks).await.into_iter().flatten().collect()
 }
 
 fn described(admin: &AdminCaller, record: &ModelRecord, holders: &BTreeSet<NodeId>) -> SpareCopy {

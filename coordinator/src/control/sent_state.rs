@@ -116,7 +116,8 @@ impl SentState {
         updates
     }
 
-    /// A node would take a restored list in its own epoch for revocations, so only one without a list accepts it.
+    /// A node would take a restored list in its own epoch for revocations, so a restored list gets
+    /// position 0, which only a node without any list accepts.
     fn position_of_withdrawals(&self, state: &ClusterState) -> u64 {
         let is_restored = self.restored_epoch == Some(state.epoch);
         state.position(if is_restored { 0 } else { state.recent.index() })

@@ -10,7 +10,7 @@ pub(crate) fn former_model(state: &ClusterState, aliases: &Aliases, name: &str) 
 
 /// See [`pomona_api::hidden_private_model`].
 pub(crate) fn hidden_by(state: &ClusterState, new: &ModelName) -> Option<ModelName> {
-    if state.catalogue.contains_key(new) {
+    if state.catalogue.contains_key(new) || state.clouds.private.is_empty() {
         return None;
     }
     pomona_api::hidden_private_model(new, &models(state), &state.aliases.in_force(), &state.clouds.private)

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pomona_common::protocol::store::{StoreReply, StoreRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, Request, Task};
 use pomona_link::blobs::{self, BlobFolder};
@@ -60,6 +61,17 @@ impl Requests {
         }
     }
 
+    async fn serve_store(&self, request: StoreRequest) -> StoreReply {
+        let reply = self.store_requests.serve(request.clone()).await;
+        match (request, reply) {
+            (_, running @ StoreReply::Pulling { .. }) => running,
+            (StoreRequest::PullState(model), _) if self.store.is_unreadable_now(&model).await => {
+                StoreReply::Unreadable
+            }
+            (_, reply) => reply,
+        }
+    }
+
     /// A stream that is dropped unfinished is reset, which tells the coordinator of the failure.
     async fn answer(self: Arc<Self>, send: FrameSender, mut receive: FrameReceiver) -> Result<(), LinkError> {
         let (opening, send) = pomona_dispatch::read_request(send, &mut receive).await?;
@@ -93,12 +105,10 @@ impl Requests {
                 }
             }
             StreamRequest::TryKnobs(trial) => reply(send, &[self.instructed.try_knobs(*trial).into()]).await,
-            StreamRequest::Store(request) => {
-                match serde_json::to_vec(&self.store_requests.serve(*request).await) {
-                    Ok(json) => reply(send, &json).await,
-                    Err(_) => Ok(()),
-                }
-            }
+            StreamRequest::Store(request) => match serde_json::to_vec(&self.serve_store(*request).await) {
+                Ok(json) => reply(send, &json).await,
+                Err(_) => Ok(()),
+            },
             StreamRequest::ExpectKv(permit) => {
                 self.kv_server.add_permit(*permit);
                 reply(send, &[self.kv_server.is_port_open.into()]).await

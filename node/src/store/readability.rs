@@ -12,16 +12,39 @@ use parking_lot::Mutex;
 use pomona_common::{ModelName, ModelRecord};
 use tokio::sync::watch;
 
+use super::Store;
+
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a disk that has not answered counts as unreadable. One that has to spin up takes less.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for a check that a coordinator waits for. Its call ends after 5 s.
+const FRESH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Store {
+    pub(crate) fn unreadable(&self) -> BTreeSet<ModelName> {
+        self.unreadable.get()
+    }
+
+    /// Reads a listed model's files now. The periodic check notices a hanging disk only after [`TIMEOUT`], and another
+    /// Mac must not delete its copy meanwhile.
+    pub(crate) async fn is_unreadable_now(&self, model: &ModelName) -> bool {
+        let is_listed = self.models.borrow().iter().any(|record| record.name == *model);
+        // Each check of a hanging disk would hold a thread.
+        is_listed && (self.unreadable().contains(model) || !is_readable_in_time(self.path(model)).await)
+    }
+}
+
+async fn is_readable_in_time(folder: PathBuf) -> bool {
+    let check = tokio::task::spawn_blocking(move || folder.is_dir() && read_each_file(&folder).is_ok());
+    matches!(tokio::time::timeout(FRESH_CHECK_TIMEOUT, check).await, Ok(Ok(true)))
+}
 
 /// The result of the latest check; clones share it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Unreadable(Arc<Mutex<BTreeSet<ModelName>>>);
 
 impl Unreadable {
-    pub(super) fn get(&self) -> BTreeSet<ModelName> {
+    fn get(&self) -> BTreeSet<ModelName> {
         self.0.lock().clone()
     }
 
@@ -101,6 +124,9 @@ mod tests {
         let unreadable = Unreadable::default();
         unreadable.check(models.path(), names.clone().into()).await;
         assert_eq!(unreadable.get(), [names[1].clone()].into());
+        for (name, is_readable) in [("whole", true), ("broken", false), ("deleted", false)] {
+            assert_eq!(is_readable_in_time(models.path().join(name)).await, is_readable, "{name}");
+        }
         Ok(())
     }
 

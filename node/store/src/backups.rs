@@ -10,7 +10,7 @@ const CACHE_TAG_FILE: &str = "CACHEDIR.TAG";
 const CACHE_TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n";
 /// The extended attribute that `tmutil addexclusion` sets.
 const TIME_MACHINE_ATTRIBUTE: &str = "com.apple.metadata:com_apple_backup_excludeItem";
-/// Its value: the string `com.apple.backupd` as a binary property list.
+/// The value of [`TIME_MACHINE_ATTRIBUTE`]: the string `com.apple.backupd` as a binary property list.
 const TIME_MACHINE_VALUE: &[u8] = b"bplist00_\x10\x11com.apple.backupd\x08\
     \0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x1c";
 

@@ -13,14 +13,20 @@ fn folders(state: &StateFolder) -> io::Result<Vec<PathBuf>> {
 }
 
 /// A read-only disk must not stop a start, and takes no new files either.
-pub(super) fn exclude_from_backups(state: &StateFolder) {
+pub(crate) fn exclude_from_backups(state: &StateFolder) {
     let exclude = |folder: &PathBuf| pomona_store::backups::exclude_from_backups(folder);
     if let Err(error) = folders(state).and_then(|folders| folders.iter().try_for_each(exclude)) {
         tracing::warn!(%error, "cannot exclude batch jobs' files from backups");
     }
 }
 
-pub(super) fn delete(state: &StateFolder) -> io::Result<()> {
+/// Deletes the files of a removed coordinator. One that has lost its state keeps them: it could not hand them over, so they
+/// may be the last copy.
+pub(crate) fn delete_of_removed(state: &StateFolder, is_lost: bool) -> io::Result<()> {
+    if is_lost { Ok(()) } else { or_absent(fs::remove_dir_all(state.coordinator_blobs())) }
+}
+
+pub(crate) fn delete(state: &StateFolder) -> io::Result<()> {
     let delete = |folder: &PathBuf| or_absent(fs::remove_dir_all(folder));
     or_absent(folders(state).and_then(|folders| folders.iter().try_for_each(delete)))
 }
