@@ -54,11 +54,9 @@ use terminal::tables;
 
 /// Default log filter. openraft logs every call to an unreachable coordinator, and every read without a quorum, dozens
 /// of times a second. Pomona logs once that a coordinator is lost, or has stopped writing.
-const DEFAULT_LOG_FILTER: &str =
-    "info,openraft=error,openraft::replication=off,openraft::core::raft_core=off";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=off";
 /// A command that probes a coordinator reports a failed send itself, in the user's terms.
-const COMMAND_LOG_FILTER: &str =
-    "info,openraft=error,openraft::replication=off,openraft::core::raft_core=off,quinn_udp=error";
+const COMMAND_LOG_FILTER: &str = "info,openraft=off,quinn_udp=error";
 /// The private node of `pomona bench` would bury its progress under log lines.
 const BENCH_LOG_FILTER: &str = "error";
 /// The configuration is wrong (`EX_USAGE` of sysexits.h).

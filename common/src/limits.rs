@@ -12,8 +12,6 @@ pub const BODIES_MEMORY_BYTES: usize = 1280 * 1024 * 1024;
 pub const BODY_MEMORY_WAIT: Duration = Duration::from_secs(60);
 /// Text of one prompt, without images: eight bytes for each of a million tokens.
 pub const PROMPT_TEXT_BYTES: usize = 8 * 1024 * 1024;
-/// Ids and offsets of recent conversations that a process keeps for each tokenizer: 20 to 40 of 100,000 tokens.
-pub const REMEMBERED_TOKENS_BYTES: usize = 32 * 1024 * 1024;
 /// Pixels of one image, by its header: more than a phone's 48 megapixels. Decoded, they take 192 to 512 MB.
 pub const IMAGE_PIXELS: u64 = 64_000_000;
 /// An image's longer side over its shorter one, as in Qwen's processor. Thinner ones fill less than a row of tokens.

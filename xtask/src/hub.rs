@@ -103,7 +103,74 @@ pub(crate) const QWEN_CODER: HubModel = HubModel {
     files: &["qwen2.5-coder-0.5b-instruct-q4_k_m.gguf"],
 };
 
+/// Tokenizers of kinds that llama.cpp's vocabularies lack, and published files that an import would write otherwise.
+const TOKENIZERS: [HubModel; 10] = [
+    HubModel::tokenizer(
+        "sentence-transformers/all-MiniLM-L6-v2",
+        "tokenizers/all-minilm-l6-v2",
+        "be50c3628f2bf5bb5e3a7f17b1f74611b2561a3a27eeab05e5aa30f411572037",
+    ),
+    HubModel::tokenizer(
+        "sentence-transformers/all-mpnet-base-v2",
+        "tokenizers/all-mpnet-base-v2",
+        "b8be2c30ba5dd723a6d5ee26d013da103d5408d92ddcb23747622f9e48f1d842",
+    ),
+    HubModel::tokenizer(
+        "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2",
+        "tokenizers/paraphrase-multilingual-minilm-l12-v2",
+        "2c3387be76557bd40970cec13153b3bbf80407865484b209e655e5e4729076b8",
+    ),
+    HubModel::tokenizer(
+        "google-bert/bert-base-multilingual-cased",
+        "tokenizers/bert-base-multilingual-cased",
+        "f4a4d5bf7301717e261fafbe26e1eb967f6ba4cb3ae0ab7a29f4642ec229f386",
+    ),
+    HubModel::tokenizer(
+        "FacebookAI/roberta-base",
+        "tokenizers/roberta-base",
+        "847bbeab6174d66a88898f729d52fa8d355fafe1bea101cf960dd404581df70e",
+    ),
+    HubModel::tokenizer(
+        "FacebookAI/xlm-roberta-base",
+        "tokenizers/xlm-roberta-base",
+        "a898ea75433890f6610f4e470b8ebeb0c21dce5c8dd61f892eb09eb5919d2e2c",
+    ),
+    HubModel::tokenizer(
+        "ibm-granite/granite-4.0-350m",
+        "tokenizers/granite-4.0-350m",
+        "e2bad66439538cb4d5a7580680932432ed9ece9d3b8577e675512bdf11599253",
+    ),
+    HubModel::tokenizer(
+        "HuggingFaceTB/SmolLM2-360M-Instruct",
+        "tokenizers/smollm2-360m-instruct",
+        "9ca9acddb6525a194ec8ac7a87f24fbba7232a9a15ffa1af0c1224fcd888e47c",
+    ),
+    HubModel::tokenizer(
+        "HuggingFaceTB/SmolLM3-3B",
+        "tokenizers/smollm3-3b",
+        "7b6a500b662a34eb3f0374db856ba4ad7de4c81040571d78dc0d357238930005",
+    ),
+    HubModel::tokenizer(
+        "HuggingFaceTB/SmolVLM-256M-Instruct",
+        "tokenizers/smolvlm-256m-instruct",
+        "5ece781dc8d2b2f3e2f289ca0ae50b17cfc27dd27bfe7971bb8241e0b964331a",
+    ),
+];
+
+/// Downloads [`TOKENIZERS`] once, and returns the folder of their folders.
+pub(crate) fn tokenizers() -> anyhow::Result<PathBuf> {
+    for tokenizer in &TOKENIZERS {
+        tokenizer.download()?;
+    }
+    Ok(crate::target().join("bench/tokenizers"))
+}
+
 impl HubModel {
+    /// Only the file `tokenizer.json`, which has this hash.
+    const fn tokenizer(repository: &'static str, folder: &'static str, sha256: &'static str) -> Self {
+        Self { repository, folder, weights_sha256: sha256, files: &["tokenizer.json"] }
+    }
+
     /// Downloads the model once, and returns the file of its weights.
     pub(crate) fn weights(&self) -> anyhow::Result<PathBuf> {
         Ok(self.download()?.join(self.files[0]))
@@ -115,7 +182,7 @@ impl HubModel {
         if folder.exists() {
             return Ok(folder);
         }
-        let partial = folder.with_extension("partial");
+        let partial = folder.with_added_extension("partial");
         for file in self.files {
             let mut curl = Command::new("curl");
             curl.args(["--fail", "--silent", "--show-error", "--location", "--create-dirs"])

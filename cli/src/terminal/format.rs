@@ -1,6 +1,7 @@
 //! Sizes, times and counts as text.
 
-use chrono::{DateTime, Local};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 pub(crate) use pomona_admin::some_of;
 use pomona_clocks::wall_s;
 use pomona_common::protocol::prefill::PrefillProgress;
@@ -39,8 +40,8 @@ pub(crate) fn prefill(progress: PrefillProgress) -> String {
 
 /// A moment in seconds since 1970, by this machine's time zone.
 pub(crate) fn clock_time(at_s: u64) -> String {
-    let at = i64::try_from(at_s).ok().and_then(|at_s| DateTime::from_timestamp(at_s, 0));
-    or_dash(at.map(|at| at.with_timezone(&Local).format("%Y-%m-%d %H:%M")))
+    let at = i64::try_from(at_s).ok().and_then(|at_s| Timestamp::from_second(at_s).ok());
+    or_dash(at.map(|at| at.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M")))
 }
 
 /// Time until a moment, which is given in seconds since 1970.

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use tokenizers::Tokenizer;
+use tokenizers::DecodeStream;
+
+use crate::tokenizer::Tokenizer;
 
 /// How an answer's tokens become text.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -12,12 +14,12 @@ pub struct Decoding {
     pub keeps_special_tokens: bool,
 }
 
-#[derive(Debug)]
 pub struct AnswerText {
     tokenizer: Arc<Tokenizer>,
-    ids: Vec<u32>,
-    prefix: String,
-    prefix_index: usize,
+    stream: DecodeStream,
+    /// The tokens of the latest text, and those since. [`DecodeStream`] cannot be asked for its rest.
+    sent: Vec<u32>,
+    pending: Vec<u32>,
     /// Special tokens that are text for a parser.
     kept: Vec<(u32, &'static str)>,
     /// Whether the other special tokens are text too.
@@ -26,7 +28,8 @@ pub struct AnswerText {
 
 impl AnswerText {
     pub(crate) fn new(tokenizer: Arc<Tokenizer>, kept: Vec<(u32, &'static str)>, keeps_all: bool) -> Self {
-        Self { tokenizer, ids: Vec::new(), prefix: String::new(), prefix_index: 0, kept, keeps_all }
+        let stream = tokenizer.decode_stream();
+        Self { tokenizer, stream, sent: Vec::new(), pending: Vec::new(), kept, keeps_all }
     }
 
     /// The text that a token completes.
@@ -34,53 +37,52 @@ impl AnswerText {
         if let Some((_, mark)) = self.kept.iter().find(|(id, _)| *id == token) {
             return (*mark).to_owned();
         }
-        let decoded = tokenizers::step_decode_stream(
-            &**self.tokenizer,
-            vec![token],
-            !self.keeps_all,
-            &mut self.ids,
-            &mut self.prefix,
-            &mut self.prefix_index,
-        );
+        if !self.keeps_all && self.tokenizer.is_special(token) {
+            return String::new();
+        }
+        self.pending.push(token);
         // A token that does not decode adds nothing; the next one may complete it.
-        decoded.ok().flatten().unwrap_or_default()
+        let Ok(Some(text)) = self.stream.step(&[token]) else {
+            return String::new();
+        };
+        self.sent = std::mem::take(&mut self.pending);
+        text
     }
 
     /// Bytes of an unfinished character become U+FFFD, once, at the very end.
     pub fn finish(&self) -> String {
-        let rest = self.tokenizer.decode(&self.ids, !self.keeps_all).unwrap_or_default();
-        rest.strip_prefix(&self.prefix).unwrap_or_default().to_owned()
+        let whole = self.tokenizer.decode(&[&self.sent[..], &self.pending].concat());
+        whole.strip_prefix(&self.tokenizer.decode(&self.sent)).unwrap_or_default().to_owned()
     }
 }
 
 /// A token for a letter, with its text.
 pub(crate) fn lead_in(tokenizer: &Tokenizer) -> Option<(u32, String)> {
-    let token = *tokenizer.encode_fast("a", false).ok()?.get_ids().last()?;
-    Some((token, tokenizer.decode(&[token], false).ok()?))
+    let token = tokenizer.encode("a").ok()?.pop()?;
+    Some((token, tokenizer.decode(&[token])))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Map, Value, json};
+
     use super::*;
+    use crate::token_bytes::byte_tokens;
 
     /// A tokenizer of single bytes, so that characters cross token borders.
     fn bytes() -> Result<Arc<Tokenizer>, tokenizers::Error> {
-        use tokenizers::models::bpe::{BPE, Vocab};
-        use tokenizers::pre_tokenizers::byte_level::ByteLevel;
-        let mut alphabet: Vec<char> = ByteLevel::alphabet().into_iter().collect();
-        alphabet.sort_unstable();
-        let vocab: Vocab = alphabet.iter().enumerate().map(|(id, c)| (c.to_string(), id as u32)).collect();
-        let bpe = BPE::builder().vocab_and_merges(vocab, Vec::new()).build()?;
-        let mut tokenizer = Tokenizer::new(bpe);
-        tokenizer.with_pre_tokenizer(Some(ByteLevel::new(false, true, true)));
-        tokenizer.with_decoder(Some(ByteLevel::default()));
-        Ok(Arc::new(tokenizer))
+        let vocab: Map<String, Value> =
+            byte_tokens().zip(0u32..).map(|(token, id)| (token, id.into())).collect();
+        let bytes = json!({ "type": "ByteLevel", "add_prefix_space": false });
+        let model = json!({ "type": "BPE", "vocab": vocab, "merges": [] });
+        let file = json!({ "pre_tokenizer": bytes, "decoder": bytes, "model": model });
+        Tokenizer::new(file.to_string().as_bytes()).map(Arc::new)
     }
 
     #[test]
     fn multibyte_characters_are_never_split() -> Result<(), tokenizers::Error> {
         let (text, tokenizer) = ("añ🦀 日本", bytes()?);
-        let ids = tokenizer.encode(text, false)?.get_ids().to_vec();
+        let ids = tokenizer.encode(text)?;
         let mut answer = AnswerText::new(tokenizer, Vec::new(), false);
         let pieces: Vec<String> = ids.into_iter().map(|id| answer.push(id)).collect();
         assert!(pieces.iter().all(|piece| !piece.contains('\u{fffd}')));

@@ -1,9 +1,9 @@
 //! Finds the prefixes of a chat prompt that later prompts will share, as hints for the prefix cache.
 //!
 //! Only the template knows where a message ends. So shorter or altered conversations (probes) are rendered and compared
-//! with the prompt's text. The prompt alone is tokenised, once, with byte offsets.
+//! with the prompt's text. The text on one side of each boundary is then tokenised, and compared with the prompt's ids.
 
-use crate::conversation::{Conversation, Message, PlacedImage, TOKEN_SEPARATOR};
+use crate::conversation::{Conversation, Message, PlacedImage};
 use crate::template::Template;
 use crate::{ModelText, TextError};
 
@@ -30,61 +30,39 @@ pub struct EncodedChat {
 
 impl ModelText {
     /// Tokenises `text`, which [`ModelText::render_chat`] made of `conversation`, and finds its boundaries.
-    /// Earlier turns that came with the same `cache_salt` are not tokenised again.
     ///
     /// # Errors
     /// As [`ModelText::encode`]. A template that fails for a probe only loses that boundary.
-    pub fn encode_chat(
-        &self,
-        conversation: &Conversation<'_>,
-        text: &str,
-        cache_salt: u64,
-    ) -> Result<EncodedChat, TextError> {
-        let (ids, ends) = if text.len() < MIN_PROMPT_TOKENS {
-            (self.encode(text)?, Vec::new())
-        } else {
-            self.encode_with_ends(text, cache_salt)?
-        };
+    pub fn encode_chat(&self, conversation: &Conversation<'_>, text: &str) -> Result<EncodedChat, TextError> {
         let messages = || self.as_plain_messages(conversation.split_continued().0);
-        Ok(EncodedChat {
-            ids,
-            boundaries: self.boundaries(conversation, messages, text, &ends),
-            images: Vec::new(),
+        self.encode_with_boundaries(conversation, messages, text, |text| {
+            Ok(EncodedChat { ids: self.encode(text)?, ..EncodedChat::default() })
         })
     }
 
-    /// `messages` gives those that the template got for `text`, and `ends` has the byte offset of each token's end.
-    pub(crate) fn boundaries(
+    /// `messages` gives those that the template got for `text`, and `encode` tokenises any part of `text`.
+    pub(crate) fn encode_with_boundaries(
         &self,
         conversation: &Conversation<'_>,
         messages: impl FnOnce() -> Vec<Message>,
         text: &str,
-        ends: &[usize],
-    ) -> Vec<u32> {
-        match &self.template {
-            Ok(template) if ends.len() >= MIN_PROMPT_TOKENS => {
-                let probes = Probes { template, conversation, text };
-                token_counts(probes.offsets(&messages()), ends)
+        encode: impl Fn(&str) -> Result<EncodedChat, TextError>,
+    ) -> Result<EncodedChat, TextError> {
+        let mut chat = encode(text)?;
+        if let Ok(template) = &self.template
+            && chat.ids.len() >= MIN_PROMPT_TOKENS
+        {
+            for offset in (Probes { template, conversation, text }).offsets(&messages()).into_iter().flatten()
+            {
+                let sides = text.split_at(text.floor_char_boundary(offset));
+                // The engine computes the last token for its logits.
+                let count = tokens_before(sides, &chat.ids, &encode)?.min(chat.ids.len() - 1);
+                chat.boundaries.extend((count >= MIN_PREFIX_TOKENS).then_some(count as u32));
             }
-            _ => Vec::new(),
+            chat.boundaries.sort_unstable();
+            chat.boundaries.dedup();
         }
-    }
-
-    /// As [`ModelText::encode`], with the byte offset of each token's end.
-    pub(crate) fn encode_with_ends(
-        &self,
-        text: &str,
-        cache_salt: u64,
-    ) -> Result<(Vec<u32>, Vec<usize>), TextError> {
-        let (mut ids, mut ends, mut start) = (Vec::new(), Vec::new(), 0);
-        for part in text.split(TOKEN_SEPARATOR) {
-            for (id, end) in self.pieces.encode(part, cache_salt)? {
-                ids.push(id);
-                ends.push(start + end);
-            }
-            start += part.len() + TOKEN_SEPARATOR.len_utf8();
-        }
-        Ok((ids, ends))
+        Ok(chat)
     }
 }
 
@@ -146,17 +124,19 @@ fn followed_by(messages: &[Message], roles: &[&str]) -> Vec<Message> {
     messages.iter().cloned().chain(probes).collect()
 }
 
-/// Counts the tokens that lie wholly before each offset. The last token is left out, since the engine computes it for
-/// its logits.
-fn token_counts(offsets: [Option<usize>; 3], ends: &[usize]) -> Vec<u32> {
-    let ends = &ends[..ends.len().saturating_sub(1)];
-    let before = |offset: usize| ends.iter().take_while(|end| **end <= offset).count();
-    let counts = offsets.into_iter().flatten().map(before);
-    let counts = counts.filter(|count| *count >= MIN_PREFIX_TOKENS);
-    let mut counts: Vec<u32> = counts.map(|count| count as u32).collect();
-    counts.sort_unstable();
-    counts.dedup();
-    counts
+/// Counts the `ids` of a prompt that lie wholly in the text `before` a boundary.
+fn tokens_before(
+    (before, after): (&str, &str),
+    ids: &[u32],
+    encode: impl Fn(&str) -> Result<EncodedChat, TextError>,
+) -> Result<usize, TextError> {
+    // Two boundaries of a long conversation are near its end, and each turn has to find them.
+    if after.len() < before.len()
+        && let Some(earlier) = ids.strip_suffix(&encode(after)?.ids[..])
+    {
+        return Ok(earlier.len());
+    }
+    Ok(encode(before)?.ids.iter().zip(ids).take_while(|(own, prompts)| own == prompts).count())
 }
 
 #[cfg(test)]
@@ -203,7 +183,7 @@ mod tests {
             grammar: None,
         };
         let text = model.render_chat(&conversation).unwrap().text;
-        let EncodedChat { ids, boundaries, .. } = model.encode_chat(&conversation, &text, 0).unwrap();
+        let EncodedChat { ids, boundaries, .. } = model.encode_chat(&conversation, &text).unwrap();
         assert_eq!(ids, model.encode(&text).unwrap());
         let after = |boundary: &u32| model.text_of(&ids[*boundary as usize..]);
         boundaries.iter().map(after).collect()

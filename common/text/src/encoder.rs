@@ -6,7 +6,8 @@ mod tests;
 pub(crate) mod yes_no;
 
 use pomona_common::EncoderSpec;
-use tokenizers::{Encoding, PostProcessor, Tokenizer, TruncationParams, truncate_encodings};
+
+use crate::tokenizer::Tokenizer;
 
 /// One input of an encoder, with its special tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +32,12 @@ pub enum InputError {
     Tokenizer(String),
 }
 
+impl From<tokenizers::Error> for InputError {
+    fn from(error: tokenizers::Error) -> Self {
+        Self::Tokenizer(error.to_string())
+    }
+}
+
 /// Tokenises a text or a pair as transformers does: truncation shortens the longer text, and keeps special tokens.
 pub(crate) fn encode(
     tokenizer: &Tokenizer,
@@ -38,45 +45,26 @@ pub(crate) fn encode(
     (first, second): (&str, Option<&str>),
     truncate: bool,
 ) -> Result<InputTokens, InputError> {
-    let refused = |error: tokenizers::Error| InputError::Tokenizer(error.to_string());
-    let tokenise = |text: &str| {
-        if spec.lowercase {
-            tokenizer.encode_fast(text.to_lowercase(), false)
-        } else {
-            tokenizer.encode_fast(text, false)
-        }
+    let cased = |text: &str| if spec.lowercase { text.to_lowercase() } else { text.to_owned() };
+    let (first, second) = (cased(&[spec.prefix.as_str(), first].concat()), second.map(cased));
+    let tokenise = |max_tokens| match &second {
+        Some(second) => tokenizer.encode_wrapped((&first, second), max_tokens),
+        None => tokenizer.encode_wrapped(&first, max_tokens),
     };
-    let first = tokenise(&[spec.prefix.as_str(), first].concat()).map_err(refused)?;
-    let second = second.map(tokenise).transpose().map_err(refused)?;
 
-    let processor = tokenizer.get_post_processor();
-    let special = processor.map_or(0, |processor| processor.added_tokens(second.is_some()));
-    let tokens = special + first.len() + second.as_ref().map_or(0, Encoding::len);
-    let max = spec.max_tokens;
-    if tokens > max as usize && (!truncate || special >= max as usize) {
-        return Err(InputError::TooLong { tokens, max });
+    let mut whole = tokenise(None)?;
+    let (tokens, max) = (whole.len(), spec.max_tokens);
+    let is_cut = tokens > max as usize;
+    if is_cut {
+        if !truncate || tokenizer.wrapping(second.is_some()).n_special() >= max as usize {
+            return Err(InputError::TooLong { tokens, max });
+        }
+        whole = tokenise(Some(max as usize))?;
     }
-    let limit = TruncationParams {
-        max_length: (max as usize).saturating_sub(special),
-        ..TruncationParams::default()
-    };
-    let (first, second) = truncate_encodings(first, second, &limit).map_err(refused)?;
-    let whole = tokenizer.post_process(without_overflow(first), second.map(without_overflow), true);
-    let whole = whole.map_err(refused)?;
     if whole.is_empty() {
         return Err(InputError::Empty);
     }
-    let types = whole.get_type_ids().iter();
-    let first_segment = types.take_while(|id| **id == 0 || !spec.has_segments).count();
-    Ok(InputTokens {
-        ids: whole.get_ids().to_vec(),
-        first_segment: first_segment as u32,
-        is_cut: tokens > max as usize,
-    })
-}
-
-/// Drops the pieces that were cut off: the post-processor would combine each with each of the other text.
-fn without_overflow(mut encoding: Encoding) -> Encoding {
-    encoding.take_overflowing();
-    encoding
+    let types = whole.type_ids().filter(|_| spec.has_segments);
+    let first_segment = types.and_then(|types| types.iter().position(|id| *id != 0)).unwrap_or(whole.len());
+    Ok(InputTokens { ids: whole.ids().to_vec(), first_segment: first_segment as u32, is_cut })
 }

@@ -5,8 +5,6 @@ mod marks;
 mod tests;
 mod window;
 
-use tokenizers::{Model, Normalizer, OffsetType, PreTokenizedString, PreTokenizer};
-
 use crate::{ModelText, TextError};
 pub use marks::has_fill_marks;
 use marks::{Marks, Order};
@@ -91,7 +89,7 @@ impl ModelText {
     /// The special token with exactly this text.
     pub fn special_token(&self, text: &str) -> Option<u32> {
         let id = self.tokenizer.token_to_id(text);
-        id.filter(|id| self.is_special(*id))
+        id.filter(|id| self.tokenizer.is_special(*id))
     }
 
     /// Encodes a prompt for the model of this name and `context`, in tokens; `None` if the model has no marks.
@@ -132,11 +130,6 @@ impl ModelText {
         ids.extend(marks.middle);
         let is_truncated = parts.is_truncated;
         Ok(Some(EncodedFill { ids, is_truncated }))
-    }
-
-    fn is_special(&self, id: u32) -> bool {
-        let added = self.tokenizer.get_added_vocabulary().get_added_tokens_decoder();
-        added.get(&id).is_some_and(|token| token.special)
     }
 }
 
@@ -216,20 +209,20 @@ impl<'a> PlainEncoder<'a> {
         Ok(Self {
             text,
             ends: [&text.fill_end_tokens()[..], text.stop_tokens()].concat(),
-            line_break: text.encode_with("\n", false)?,
+            line_break: text.tokenizer.encode("\n")?,
         })
     }
 
     /// Encodes the beginning of a text.
     fn start(&self, text: &str) -> Result<Vec<u32>, TextError> {
-        let is_control = |id: &u32| self.text.is_special(*id) || self.ends.contains(id);
+        let tokenizer = &self.text.tokenizer;
+        let is_control = |id: &u32| tokenizer.is_special(*id) || self.ends.contains(id);
         // Other added tokens, such as runs of spaces, are ordinary text.
-        let ids = self.text.encode_with(text, false)?;
+        let ids = tokenizer.encode(text)?;
         if !ids.iter().any(is_control) {
             return Ok(ids);
         }
-        let ids = self.without_added_tokens(text);
-        let mut ids = ids.map_err(|error| TextError::Tokenizer(error.to_string()))?;
+        let mut ids = tokenizer.encode_without_added(text)?;
         // A unigram model has the marks among its own pieces.
         ids.retain(|id| !is_control(id));
         Ok(ids)
@@ -243,18 +236,5 @@ impl<'a> PlainEncoder<'a> {
             return Ok(ids.to_vec());
         }
         self.start(text)
-    }
-
-    fn without_added_tokens(&self, text: &str) -> tokenizers::Result<Vec<u32>> {
-        let tokenizer = &self.text.tokenizer;
-        let mut pieces = PreTokenizedString::from(text);
-        if let Some(normalizer) = tokenizer.get_normalizer() {
-            pieces.normalize(|piece| normalizer.normalize(piece))?;
-        }
-        if let Some(pre_tokenizer) = tokenizer.get_pre_tokenizer() {
-            pre_tokenizer.pre_tokenize(&mut pieces)?;
-        }
-        pieces.tokenize(|piece| tokenizer.get_model().tokenize(piece.get()))?;
-        Ok(pieces.into_encoding(None, 0, OffsetType::None)?.get_ids().to_vec())
     }
 }

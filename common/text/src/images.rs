@@ -48,16 +48,15 @@ impl ModelText {
         text: &str,
         spec: &VisionSpec,
         images: &[ImageTokens],
-        cache_salt: u64,
     ) -> Result<EncodedChat, TextError> {
         let counts = conversation.messages.iter().map(|message| message.images.len());
         if counts.sum::<usize>() != images.len() {
             return Err(TextError::ImageTokens);
         }
-        let (mut encoded, ends) = self.encode_tagged(text, spec, images, cache_salt)?;
         let messages = || self.as_tagged_messages(conversation.split_continued().0);
-        encoded.boundaries = self.boundaries(conversation, messages, text, &ends);
-        Ok(encoded)
+        self.encode_with_boundaries(conversation, messages, text, |text| {
+            self.encode_with_images(text, spec, images)
+        })
     }
 
     /// Tokenises a text of [`ModelText::render_chat_with_images`], or its end, without looking for boundaries.
@@ -69,9 +68,22 @@ impl ModelText {
         text: &str,
         spec: &VisionSpec,
         images: &[ImageTokens],
-        cache_salt: u64,
     ) -> Result<EncodedChat, TextError> {
-        Ok(self.encode_tagged(text, spec, images, cache_salt)?.0)
+        let (mut encoded, mut before, mut placed) = (EncodedChat::default(), "", BTreeSet::new());
+        for (piece, index) in image_tags::split(text) {
+            let after = if index.is_some() { layout::padding(spec) } else { "" };
+            encoded.ids.extend(self.encode(&[before, piece, after].concat())?);
+            let Some(index) = index else { break };
+            before = after;
+            // A template may repeat a message. Placing each image once bounds the prompt.
+            if let Some(image) = images.get(index)
+                && placed.insert(index)
+            {
+                let (start, end) = self.push_image(&mut encoded.ids, spec, image)?;
+                encoded.images.push(PlacedImage { index, start, end });
+            }
+        }
+        Ok(encoded)
     }
 
     fn as_tagged_messages(&self, messages: &[Message]) -> Vec<Message> {
@@ -105,36 +117,6 @@ impl ModelText {
             text.push_str(&image_tags::tag(first + nth));
         }
         text + &last
-    }
-
-    /// Also gives the byte offset of each token's end. All tokens of an image end where its tag does.
-    fn encode_tagged(
-        &self,
-        text: &str,
-        spec: &VisionSpec,
-        images: &[ImageTokens],
-        cache_salt: u64,
-    ) -> Result<(EncodedChat, Vec<usize>), TextError> {
-        let (mut encoded, mut ends) = (EncodedChat::default(), Vec::new());
-        let (mut offset, mut before, mut placed) = (0, "", BTreeSet::new());
-        for (piece, index) in image_tags::split(text) {
-            let after = if index.is_some() { layout::padding(spec) } else { "" };
-            let (ids, piece_ends) = self.encode_with_ends(&[before, piece, after].concat(), cache_salt)?;
-            encoded.ids.extend(ids);
-            ends.extend(piece_ends.iter().map(|end| offset + end.saturating_sub(before.len())));
-            let Some(index) = index else { break };
-            offset += piece.len() + image_tags::tag(index).len();
-            before = after;
-            // A template may repeat a message. Placing each image once bounds the prompt.
-            if let Some(image) = images.get(index)
-                && placed.insert(index)
-            {
-                let (start, end) = self.push_image(&mut encoded.ids, spec, image)?;
-                encoded.images.push(PlacedImage { index, start, end });
-                ends.resize(encoded.ids.len(), offset);
-            }
-        }
-        Ok((encoded, ends))
     }
 
     /// Appends an image to a prompt, and returns the positions of its first id and after its last.

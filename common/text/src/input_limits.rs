@@ -26,14 +26,18 @@ impl ModelText {
     /// # Errors
     /// The tokenizer refuses the text.
     pub fn first_tokens<'a>(&self, text: &'a str, tokens: usize) -> Result<&'a str, InputError> {
-        if text.len() < tokens {
+        let fits = |end| {
+            self.tokenizer.encode(&text[..text.floor_char_boundary(end)]).map(|ids| ids.len() <= tokens)
+        };
+        if text.len() < tokens || fits(text.len())? {
             return Ok(text);
         }
-        let encoding = self.tokenizer.encode(text, false);
-        let encoding = encoding.map_err(|error| InputError::Tokenizer(error.to_string()))?;
-        Ok(match encoding.get_offsets().get(tokens) {
-            Some((start, _)) => text[..text.floor_char_boundary(*start)].trim_end(),
-            None => text,
-        })
+        // The tokenizer gives no offsets.
+        let (mut fitting, mut too_long) = (0, text.len());
+        while too_long - fitting > 1 {
+            let middle = fitting.midpoint(too_long);
+            (fitting, too_long) = if fits(middle)? { (middle, too_long) } else { (fitting, middle) };
+        }
+        Ok(text[..text.floor_char_boundary(fitting)].trim_end())
     }
 }

@@ -1,8 +1,8 @@
 //! Jinja as transformers sets it up for chat templates, with fuel and without environment.
 
-use std::fmt::Write;
-
-use chrono::{Local, NaiveDateTime, Timelike};
+use jiff::ZonedDateTime;
+use jiff::civil::DateTime;
+use jiff::fmt::strtime::{BrokenDownTime, Config, PosixCustom};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Serde};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, Value};
@@ -47,7 +47,8 @@ impl Jinja {
         environment.add_function("raise_exception", |message: String| -> Result<Value, Error> {
             Err(Error::new(ErrorKind::InvalidOperation, message))
         });
-        environment.add_function("strftime_now", |format: &str| strftime(Local::now().naive_local(), format));
+        environment
+            .add_function("strftime_now", |format: &str| strftime(ZonedDateTime::now().datetime(), format));
         environment.add_filter("tojson", tojson);
         // Jinja's lexer does the same, also within string literals.
         let source = source.replace("\r\n", "\n").replace('\r', "\n");
@@ -94,7 +95,7 @@ fn without_generation_tags(source: &str) -> String {
 }
 
 /// Formats as Python does a time without a zone. Unknown directives stay as they are.
-fn strftime(time: NaiveDateTime, format: &str) -> String {
+fn strftime(time: DateTime, format: &str) -> String {
     let mut out = String::new();
     let mut rest = format;
     while let Some((before, after)) = rest.split_once('%') {
@@ -116,19 +117,16 @@ fn strftime(time: NaiveDateTime, format: &str) -> String {
     out + rest
 }
 
-fn directive(time: NaiveDateTime, flags: &str, letter: char) -> Option<String> {
-    let formatted = |format: String| {
-        let mut text = String::new();
-        write!(text, "{}", time.format(&format)).ok().map(|()| text)
-    };
+fn directive(time: DateTime, flags: &str, letter: char) -> Option<String> {
     let text = match letter {
         'z' | 'Z' => String::new(),
-        'f' => format!("{:06}", time.nanosecond() / 1000),
+        'f' => format!("{:06}", time.subsec_nanosecond() / 1000),
+        // Only jiff knows this one.
+        'N' => return None,
         _ => {
-            // chrono takes padding for numbers only.
-            let padding = flags.chars().rfind(|flag| "-_0".contains(*flag));
-            let padded = padding.and_then(|padding| formatted(format!("%{padding}{letter}")));
-            padded.or_else(|| formatted(format!("%{letter}")))?
+            let padding = String::from_iter(flags.chars().rfind(|flag| "-_0".contains(*flag)));
+            let posix = Config::new().custom(PosixCustom::new());
+            BrokenDownTime::from(time).to_string_with_config(&posix, format!("%{padding}{letter}")).ok()?
         }
     };
     Some(if flags.contains('^') { text.to_uppercase() } else { text })
@@ -162,7 +160,6 @@ fn tojson(value: &Value, ensure_ascii: Option<bool>, arguments: Kwargs) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use chrono::NaiveDate;
     use serde_json::json;
 
     use super::*;
@@ -194,14 +191,18 @@ mod tests {
 
     #[test]
     fn strftime_matches_python() {
-        let day = NaiveDate::from_ymd_opt(2024, 2, 5).unwrap();
-        let time = day.and_hms_micro_opt(15, 4, 9, 120).unwrap();
+        let time = jiff::civil::datetime(2024, 2, 5, 15, 4, 9, 120_000);
         for (format, expected) in [
             ("%d %b %Y", "05 Feb 2024"),
             ("%A, %B %-d, %y", "Monday, February 5, 24"),
             ("%F %T.%f%z%Z", "2024-02-05 15:04:09.000120"),
             ("%I:%M %p|%e|%j|%U", "03:04 PM| 5|036|05"),
             ("%c|%x|%X", "Mon Feb  5 15:04:09 2024|02/05/24|15:04:09"),
+            (
+                "%-I|%_m|%0e|%k|%l|%P|%r|%R|%D|%h|%n|%t",
+                "3| 2|05|15| 3|pm|03:04:09 PM|15:04|02/05/24|Feb|\n|\t",
+            ),
+            ("%C|%G|%g|%V|%W|%u|%w|%-j|%N", "20|2024|24|06|06|1|1|36|%N"),
             ("%^a %-B %Oy年", "MON February 24年"),
             ("%%Y %Q %é 100%", "%Y %Q %é 100%"),
         ] {

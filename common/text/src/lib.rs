@@ -20,13 +20,13 @@ mod jinja;
 mod normalizer;
 mod openai_ids;
 mod parser;
-mod pieces;
 mod python_json;
 mod reasoning;
 mod round_trip;
 mod stops;
 mod template;
 mod token_bytes;
+mod tokenizer;
 mod turn_end;
 
 use std::sync::Arc;
@@ -35,7 +35,6 @@ use aho_corasick::AhoCorasick;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::{ChatDefaults, EncoderSpec, ModelTask};
 use serde_json::{Map, Value};
-use tokenizers::Tokenizer;
 
 pub use answer::{AnswerText, Decoding};
 pub use boundaries::EncodedChat;
@@ -48,13 +47,14 @@ pub use encoder::{InputError, InputTokens};
 pub use fim::{ContextFile, EditorContext, EncodedFill, Fill, has_fill_marks};
 pub use images::ImageTokens;
 pub use jinja::TemplateError;
+pub use normalizer::composed;
 pub use openai_ids::SpecialTokens;
 pub use parser::AnswerParser;
 pub use stops::StopStrings;
 
 use conversation::TOKEN_SEPARATOR;
-use pieces::PieceTokenizer;
 use template::Template;
+use tokenizer::Tokenizer;
 
 /// A bundle or a prompt that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -67,12 +67,16 @@ pub enum TextError {
     ImageTokens,
 }
 
+impl From<tokenizers::Error> for TextError {
+    fn from(error: tokenizers::Error) -> Self {
+        Self::Tokenizer(error.to_string())
+    }
+}
+
 /// The text side of one model.
 #[derive(Debug)]
 pub struct ModelText {
     tokenizer: Arc<Tokenizer>,
-    /// The same tokenizer, for conversations.
-    pieces: Arc<PieceTokenizer>,
     /// If unreadable, only chats fail.
     template: Result<Template, TemplateError>,
     /// Finds texts of the tokens that separate turns; some vocabularies have thousands. `None` only beyond the library's
@@ -93,27 +97,18 @@ impl ModelText {
     /// # Errors
     /// The tokenizer is broken.
     pub fn new(bundle: TextBundle) -> Result<Self, TextError> {
-        let mut tokenizer = Tokenizer::from_bytes(&bundle.tokenizer_json)
-            .map_err(|error| TextError::Tokenizer(error.to_string()))?;
-        // Limits of the file would cut prompts silently.
-        tokenizer.with_truncation(None).map_err(|error| TextError::Tokenizer(error.to_string()))?;
-        tokenizer.with_padding(None);
-        normalizer::compose_first(&mut tokenizer).map_err(|error| TextError::Tokenizer(error.to_string()))?;
-
-        let tokenizer = Arc::new(tokenizer);
-        let pieces = Arc::new(PieceTokenizer::new(tokenizer.clone()));
-        Ok(Self::build(tokenizer, pieces, bundle))
+        Ok(Self::build(Arc::new(Tokenizer::new(&bundle.tokenizer_json)?), bundle))
     }
 
     /// Builds the text side of a model that has the same `tokenizer.json` as this one: they take tens of megabytes each.
     #[must_use]
     pub fn with_same_tokenizer(&self, bundle: TextBundle) -> Self {
-        Self::build(self.tokenizer.clone(), self.pieces.clone(), bundle)
+        Self::build(self.tokenizer.clone(), bundle)
     }
 
-    fn build(tokenizer: Arc<Tokenizer>, pieces: Arc<PieceTokenizer>, bundle: TextBundle) -> Self {
-        let added = tokenizer.get_added_tokens_decoder();
-        let special = added.values().filter(|token| token.special && !token.content.is_empty());
+    fn build(tokenizer: Arc<Tokenizer>, bundle: TextBundle) -> Self {
+        let added = tokenizer.added();
+        let special = added.values().filter(|token| token.is_special);
         let special: Vec<String> = special.map(|token| token.content.clone()).collect();
         let known = added.iter().filter(|(id, _)| **id < bundle.vocab);
         let added = known.clone().map(|(id, token)| (*id, token.content.as_str()));
@@ -128,7 +123,6 @@ impl ModelText {
             special: AhoCorasick::new(special).ok(),
             encoder: EncoderSpec::of_template(&bundle.chat_template),
             tokenizer,
-            pieces,
             bundle: TextBundle { tokenizer_json: Vec::new(), ..bundle },
         }
     }
@@ -214,7 +208,7 @@ impl ModelText {
     /// # Errors
     /// The tokenizer refuses the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, TextError> {
-        let parts = text.split(TOKEN_SEPARATOR).map(|part| self.encode_with(part, false));
+        let parts = text.split(TOKEN_SEPARATOR).map(|part| self.tokenizer.encode(part));
         Ok(parts.collect::<Result<Vec<_>, _>>()?.concat())
     }
 
@@ -228,7 +222,7 @@ impl ModelText {
         if !bos_token.is_empty() && text.starts_with(bos_token) {
             return self.encode(text);
         }
-        let mut ids = self.encode_with(text, true)?;
+        let mut ids = self.tokenizer.encode_wrapped(text, None)?.ids().to_vec();
         if let Some(bos) = self.tokenizer.token_to_id(bos_token)
             && *add_bos
             && ids.first() != Some(&bos)
@@ -236,14 +230,6 @@ impl ModelText {
             ids.insert(0, bos);
         }
         Ok(ids)
-    }
-
-    fn encode_with(&self, text: &str, special_tokens: bool) -> Result<Vec<u32>, TextError> {
-        let encoding = self
-            .tokenizer
-            .encode_fast(text, special_tokens)
-            .map_err(|error| TextError::Tokenizer(error.to_string()))?;
-        Ok(encoding.get_ids().to_vec())
     }
 
     pub fn task(&self) -> ModelTask {
@@ -306,7 +292,7 @@ impl ModelText {
 
     /// The text of these tokens, special ones included.
     pub fn text_of(&self, ids: &[u32]) -> String {
-        self.tokenizer.decode(ids, false).unwrap_or_default()
+        self.tokenizer.decode(ids)
     }
 
     /// Starts to decode an answer.

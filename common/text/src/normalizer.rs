@@ -1,48 +1,41 @@
 //! Makes decomposed text, such as many file names on a Mac, give the tokens of composed text.
 //!
 //! SentencePiece's own normaliser composes letters. Its port, `Precompiled`, loses parts of them instead
-//! (huggingface/tokenizers#2116). This file can go once the library is mended.
+//! (huggingface/tokenizers#2116). [`compose_first`] can go once the library is mended.
 
-use tokenizers::normalizers::{NFC, Sequence};
-use tokenizers::{NormalizerWrapper, Tokenizer};
+use std::borrow::Cow;
 
-/// Puts NFC before each `Precompiled` normaliser. Other tokenizers stay as they are.
-pub(crate) fn compose_first(tokenizer: &mut Tokenizer) -> tokenizers::Result<()> {
-    if let Some(mut normalizer) = tokenizer.get_normalizer().cloned()
-        && insert_nfc(&mut normalizer)
-    {
-        tokenizer.with_normalizer(Some(normalizer))?;
-    }
-    Ok(())
+use serde_json::{Value, json};
+use tokenizers::normalizers::NFC;
+use tokenizers::pipeline::Normalize;
+
+/// The text in Unicode's form NFC.
+pub fn composed(text: &str) -> Cow<'_, str> {
+    NFC.normalize(text).unwrap_or(text.into())
 }
 
-/// Returns whether the normaliser has changed.
-fn insert_nfc(normalizer: &mut NormalizerWrapper) -> bool {
-    match normalizer {
-        NormalizerWrapper::Precompiled(_) => {
-            *normalizer = Sequence::new(vec![NFC.into(), normalizer.clone()]).into();
-            true
-        }
-        NormalizerWrapper::Sequence(steps) => {
-            steps.as_mut().iter_mut().fold(false, |has_changed, step| insert_nfc(step) | has_changed)
-        }
-        _ => false,
+/// Puts NFC before each `Precompiled` step of a file's normaliser. Other normalisers stay as they are.
+pub(crate) fn compose_first(mut normalizer: Value) -> Value {
+    if normalizer["type"] == "Precompiled" {
+        return json!({ "type": "Sequence", "normalizers": [{ "type": "NFC" }, normalizer] });
     }
+    for step in normalizer.get_mut("normalizers").and_then(Value::as_array_mut).into_iter().flatten() {
+        *step = compose_first(step.take());
+    }
+    normalizer
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-
     use super::*;
+    use crate::tokenizer::Tokenizer;
 
     /// The ids of a composed and of a decomposed letter.
     fn ids(normalizer: &Value) -> [Vec<u32>; 2] {
         let model = json!({ "type": "BPE", "vocab": { "é": 0, "e": 1, "\u{301}": 2 }, "merges": [] });
         let tokenizer = json!({ "version": "1.0", "normalizer": normalizer, "model": model });
-        let mut tokenizer: Tokenizer = tokenizer.to_string().parse().unwrap();
-        compose_first(&mut tokenizer).unwrap();
-        ["é", "e\u{301}"].map(|text| tokenizer.encode(text, false).unwrap().get_ids().to_vec())
+        let tokenizer = Tokenizer::new(tokenizer.to_string().as_bytes()).unwrap();
+        ["é", "e\u{301}"].map(|text| tokenizer.encode(text).unwrap())
     }
 
     #[test]

@@ -38,14 +38,10 @@ impl SpecialTokens {
 
 impl ModelText {
     pub fn special_tokens(&self) -> SpecialTokens {
-        let Ok(encoding) = self.tokenizer.encode_fast("a", true) else {
-            return SpecialTokens::default();
-        };
-        let ids = encoding.get_ids();
-        let mask = encoding.get_special_tokens_mask();
-        let opening = mask.iter().take_while(|mark| **mark == 1).count();
-        let closing = mask.iter().rev().take_while(|mark| **mark == 1).count();
-        SpecialTokens { opening: ids[..opening].to_vec(), closing: ids[ids.len() - closing..].to_vec() }
+        let wrapping = self.tokenizer.wrapping(false);
+        let [opening, closing] = [&wrapping.prefix, &wrapping.suffix]
+            .map(|side| side.iter().map(|(token, _)| token.id()).collect());
+        SpecialTokens { opening, closing }
     }
 
     /// Whether the inputs of a request come from OpenAI's tokenizer. One client made them all, so the majority of their
@@ -67,7 +63,7 @@ impl ModelText {
     /// Whether this tokenizer makes these ids too, of a text that is clearly more probable than cl100k's.
     fn reads_better(&self, ids: &[u32]) -> bool {
         let text = self.text_of(ids);
-        if !self.encode_with(&text, false).is_ok_and(|own| own == ids) {
+        if !self.tokenizer.encode(&text).is_ok_and(|own| own == ids) {
             return false;
         }
         let retokenized = cl100k_base_singleton().encode_ordinary(&text);

@@ -1,8 +1,6 @@
 //! Tries a tokenizer on a sentence. Some published conversions have a decoder that does not fit their vocabulary, and
 //! would answer `HelloĠoldĠorchard!ĊcafÃ©`.
 
-use tokenizers::{NormalizedString, Normalizer, Tokenizer};
-
 use crate::{ModelText, TextError};
 
 const SENTENCE: &str = "The old café is open,\nand the pears are ripe.";
@@ -17,24 +15,16 @@ impl ModelText {
     /// # Errors
     /// What it returns instead.
     pub fn check_round_trip(&self) -> Result<(), TextError> {
-        if self.encoder().is_some() || self.tokenizer.get_vocab_size(false) < MIN_VOCABULARY {
+        if self.encoder().is_some() || self.tokenizer.model_tokens() < MIN_VOCABULARY {
             return Ok(());
         }
 
-        let decoded = self.text_of(&self.encode(SENTENCE)?);
-        let [got, want] = [&decoded, SENTENCE].map(|text| normalized(&self.tokenizer, text.trim_start()));
-        if got == want && !decoded.contains(SPACE_SIGN) {
+        let decoded = self.tokenizer.decode_as_declared(&self.encode(SENTENCE)?)?;
+        let [got, want] = [&decoded, SENTENCE].map(|text| self.tokenizer.normalize(text.trim_start()));
+        if got? == want? && !decoded.contains(SPACE_SIGN) {
             return Ok(());
         }
         Err(TextError::Tokenizer(format!("it turns {SENTENCE:?} into {decoded:?}")))
-    }
-}
-
-fn normalized(tokenizer: &Tokenizer, text: &str) -> String {
-    let mut normalized = NormalizedString::from(text);
-    match tokenizer.get_normalizer().map(|normalizer| normalizer.normalize(&mut normalized)) {
-        Some(Ok(())) => normalized.get().to_owned(),
-        Some(Err(_)) | None => text.to_owned(),
     }
 }
 
@@ -42,9 +32,9 @@ fn normalized(tokenizer: &Tokenizer, text: &str) -> String {
 mod tests {
     use pomona_common::protocol::control::TextBundle;
     use serde_json::{Map, Value, json};
-    use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 
     use super::*;
+    use crate::token_bytes::byte_tokens;
 
     fn check(tokens: impl Iterator<Item = String>, mut tokenizer: Value) -> Result<(), TextError> {
         let vocab: Map<String, Value> = tokens.zip(0u32..).map(|(token, id)| (token, id.into())).collect();
@@ -81,7 +71,7 @@ mod tests {
         let with = |pre_tokenizer: Value, normalizer: Value, decoder: Value| {
             let tokenizer =
                 json!({ "pre_tokenizer": pre_tokenizer, "normalizer": normalizer, "decoder": decoder });
-            check(ByteLevel::alphabet().into_iter().map(String::from), tokenizer)
+            check(byte_tokens(), tokenizer)
         };
         for normalizer in [Value::Null, json!({ "type": "NFD" }), json!({ "type": "Lowercase" })] {
             for has_prefix in [false, true] {

@@ -33,6 +33,12 @@ fn byte_of(letter: char) -> Option<u8> {
     }
 }
 
+/// The 256 tokens of single bytes.
+#[cfg(test)]
+pub(crate) fn byte_tokens() -> impl Iterator<Item = String> {
+    ('!'..='\u{143}').filter(|letter| byte_of(*letter).is_some()).map(String::from)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,10 +1,9 @@
 //! Finds the tokens that end a turn of a chat. A base model that was tuned to chat often names only the end of a text in
 //! its files, and would go on with the user's next message.
 
-use tokenizers::AddedToken;
-
 use crate::ModelText;
 use crate::template::Template;
+use crate::tokenizer::AddedToken;
 
 impl ModelText {
     /// Tokens that end an answer in a chat, beside [`ModelText::stop_tokens`].
@@ -44,7 +43,7 @@ pub(crate) fn find<'a>(
 /// token counts only as a tag right after the answer.
 fn position(text: &str, token: &AddedToken) -> Option<usize> {
     let (text, content) = (text.trim_start(), token.content.as_str());
-    if token.special && !content.trim().is_empty() {
+    if token.is_special && !content.trim().is_empty() {
         text.find(content)
     } else {
         (content.starts_with('<') && content.ends_with('>') && text.starts_with(content)).then_some(0)

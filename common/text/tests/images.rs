@@ -99,8 +99,7 @@ impl Model {
         let variables = Map::new();
         let conversation = conversation(messages, tools, &variables);
         let text = self.text.render_chat_with_images(&conversation).unwrap().text;
-        let encoded =
-            self.text.encode_chat_with_images(&conversation, &text, &self.spec, &images, 0).unwrap();
+        let encoded = self.text.encode_chat_with_images(&conversation, &text, &self.spec, &images).unwrap();
         for placed in &encoded.images {
             let range = &encoded.ids[placed.start as usize..placed.end as usize];
             let ids: Vec<u32> = range.iter().copied().filter(|id| is_image_id(*id)).collect();
@@ -320,7 +319,7 @@ fn ids_that_do_not_fit_the_images_are_refused() {
     let rendered = text.render_chat_with_images(&conversation).unwrap().text;
     let too_few = ImageTokens { size: spec.resized(PICTURE, Detail::Auto), ids: vec![IMAGE_ID_BIT; 15] };
     for images in [Vec::new(), vec![too_few]] {
-        let encoded = text.encode_chat_with_images(&conversation, &rendered, &spec, &images, 0);
+        let encoded = text.encode_chat_with_images(&conversation, &rendered, &spec, &images);
         assert!(matches!(encoded, Err(TextError::ImageTokens)));
     }
 }

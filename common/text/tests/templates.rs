@@ -153,7 +153,7 @@ fn encode(model: &ModelText, messages: &[Message]) -> EncodedChat {
         grammar: None,
     };
     let rendered = model.render_chat(&conversation).unwrap();
-    model.encode_chat(&conversation, &rendered.text, 0).unwrap()
+    model.encode_chat(&conversation, &rendered.text).unwrap()
 }
 
 #[test]

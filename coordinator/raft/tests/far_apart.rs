@@ -10,13 +10,13 @@ use crate::TIMEOUT;
 use crate::disk::{Disk, History};
 use pomona_common::{ClusterId, NodeId};
 use pomona_decide::{Command, MemberChange, Reply};
-use pomona_raft::{CallError, Replica, ReplicaConfig, RpcKind, Transport};
+use pomona_raft::{CallError, RaftError, Replica, ReplicaConfig, RpcKind, Transport};
 use tokio::time::{Instant, sleep};
 
 const ONE_WAY: Duration = Duration::from_millis(125);
 /// A slow sync at the receiver, added to every call.
 const SYNC: Duration = Duration::from_millis(40);
-/// Calls above this size take longer than openraft's deadline, as in QUIC's slow start.
+/// Calls above this size take longer than a heartbeat may, as in QUIC's slow start.
 const LARGE_BYTES: usize = 32 * 1024;
 const LARGE_DELAY: Duration = Duration::from_millis(700);
 
@@ -126,7 +126,12 @@ async fn slow_entries_and_snapshots_reach_far_coordinators() {
 
     first.compact(TIMEOUT).await.unwrap();
     let fourth = start(&cluster, 4).await;
-    first.change_members(MemberChange::AddLearner(4)).await.unwrap();
+    // On this line a busy machine can let the leader's lease lapse for a moment.
+    let began = Instant::now();
+    while let Err(error) = first.change_members(MemberChange::AddLearner(4)).await {
+        assert!(matches!(error, RaftError::NotLeader(_)) && began.elapsed() < TIMEOUT, "{error}");
+        sleep(ONE_WAY).await;
+    }
     let mut state = fourth.state();
     let caught_up = state.wait_for(|state| state.nodes.len() == 1);
     assert!(tokio::time::timeout(TIMEOUT, caught_up).await.is_ok());

@@ -3,4 +3,5 @@
 
 mod damaged;
 mod published;
+mod recorded_tokens;
 mod vocabularies;

@@ -9,21 +9,22 @@ use pomona_store::ModelFolder;
 use pomona_store::gguf::{Gguf, MetaValue};
 use pomona_store::import::{import_gguf, import_tokenizer};
 use pomona_text::{Call, Conversation, Message, ModelText, ToolCall};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// With one score for all pieces, as files have it that were made without `tokenizer.model`.
 const LIKE_CONVERTED: &str = "llama-spm*";
 /// Between two texts of an `.inp` file.
-const TEXT_SEPARATOR: &str = "\n__ggml_vocab_test__\n";
-/// Types of added tokens in a GGUF file.
-const CONTROL_TOKEN: f64 = 3.0;
-const USER_DEFINED_TOKEN: f64 = 4.0;
+pub(crate) const TEXT_SEPARATOR: &str = "\n__ggml_vocab_test__\n";
 
-fn text_of(vocabulary: &Gguf) -> ModelText {
+pub(crate) fn tokenizer_of(vocabulary: &Gguf) -> Vec<u8> {
     let folder = tempfile::tempdir().unwrap();
     import_tokenizer(vocabulary, folder.path()).unwrap();
+    fs::read(folder.path().join("tokenizer.json")).unwrap()
+}
+
+fn text_of(vocabulary: &Gguf) -> ModelText {
     ModelText::new(TextBundle {
-        tokenizer_json: fs::read(folder.path().join("tokenizer.json")).unwrap(),
+        tokenizer_json: tokenizer_of(vocabulary),
         chat_template: String::new(),
         stop_tokens: Vec::new(),
         bos_token: String::new(),
@@ -34,7 +35,7 @@ fn text_of(vocabulary: &Gguf) -> ModelText {
     .unwrap()
 }
 
-fn published() -> PathBuf {
+pub(crate) fn published() -> PathBuf {
     let folder = std::env::var_os("POMONA_TEST_VOCABULARIES");
     PathBuf::from(folder.expect("the variable of `cargo xtask test slow`"))
 }
@@ -68,7 +69,6 @@ fn tokens_match_the_reference_tokenizers() {
             *scores = MetaValue::Numbers(vec![-1000.0; 32_000]);
         }
         let model = text_of(&vocabulary);
-        assert_turns_give_the_ids_of_the_whole(name, &vocabulary, &model, &texts);
         for (text, tokens) in texts.split(TEXT_SEPARATOR).zip(tokens.lines()) {
             let expected: Vec<u32> = tokens.split_whitespace().map(|id| id.parse().unwrap()).collect();
             let got = model.encode(text).unwrap();
@@ -80,31 +80,6 @@ fn tokens_match_the_reference_tokenizers() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert!(compared >= 11 * 40, "{compared} texts");
-}
-
-/// Checks a conversation that grows by these texts, each after an added token of the vocabulary.
-fn assert_turns_give_the_ids_of_the_whole(name: &str, vocabulary: &Gguf, model: &ModelText, texts: &str) {
-    let Some(MetaValue::Numbers(types)) = vocabulary.meta.get("tokenizer.ggml.token_type") else {
-        unreachable!("{name} has no types of tokens");
-    };
-    let added = (0..).zip(types).filter(|(_, kind)| [CONTROL_TOKEN, USER_DEFINED_TOKEN].contains(*kind));
-    let marks: Vec<String> = added.take(100).map(|(id, _)| model.token_text(id)).collect();
-    let conversation = Conversation {
-        messages: &[],
-        tools: &[],
-        callable: None,
-        required: None,
-        variables: &Map::new(),
-        grammar: None,
-    };
-
-    let mut prompt = String::new();
-    for (text, mark) in texts.split(TEXT_SEPARATOR).zip(marks.iter().cycle()) {
-        prompt.extend([mark, &text.repeat(8)].map(String::as_str));
-        let ids = model.encode_chat(&conversation, &prompt, 0).unwrap().ids;
-        assert!(ids == model.encode(&prompt).unwrap(), "{name}, after {mark:?} and {text:?}");
-    }
-    assert!(prompt.len() > 5000, "{name}");
 }
 
 fn tools() -> [Value; 2] {

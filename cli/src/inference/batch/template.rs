@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{bail, ensure};
-use icu_normalizer::ComposingNormalizerBorrowed;
+use pomona_text::composed;
 
 /// Columns that an error message lists.
 const MAX_LISTED: usize = 40;
@@ -102,10 +102,7 @@ fn positions(columns: &[String], name: &str) -> Vec<usize> {
     if !exact.is_empty() {
         return exact;
     }
-    let folded = |text: &str| {
-        let composed = ComposingNormalizerBorrowed::new_nfc().normalize(text);
-        composed.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase()
-    };
+    let folded = |text: &str| composed(text).split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
     let name = folded(name);
     (0..columns.len()).filter(|index| folded(&columns[*index]) == name).collect::<Vec<_>>()
 }

@@ -1,7 +1,9 @@
 //! `pomona report --table requests`: single requests from the ledger, in this machine's time zone.
 
 use anyhow::{Context, bail, ensure};
-use chrono::{DateTime, Days, Local, NaiveDate, NaiveTime, TimeZone};
+use jiff::civil::{Date, Time};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
 use pomona_admin::usage;
 use pomona_cluster_config::Config;
 use pomona_common::{Effort, SamplingDefaults};
@@ -28,7 +30,7 @@ pub(super) fn are_asked_for(report: &Report) -> bool {
 }
 
 pub(super) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Result<()> {
-    let query = query(report, &Local::now())?;
+    let query = query(report, &ZonedDateTime::now())?;
     let found = admin::call(config, &usage::REQUESTS, [], &query)?;
 
     for why in &found.incomplete {
@@ -57,7 +59,7 @@ pub(super) fn run(config: &Config, report: &Report, json: bool) -> anyhow::Resul
 }
 
 /// Without a time or an id, the search covers the present month.
-fn query<Zone: TimeZone>(report: &Report, now: &DateTime<Zone>) -> anyhow::Result<RequestQuery> {
+fn query(report: &Report, now: &ZonedDateTime) -> anyhow::Result<RequestQuery> {
     let time = |text: &Option<String>| text.as_deref().map(|text| parse_time(text, now)).transpose();
     let mut query = RequestQuery {
         since_s: time(&report.since)?,
@@ -70,7 +72,9 @@ fn query<Zone: TimeZone>(report: &Report, now: &DateTime<Zone>) -> anyhow::Resul
     }
 
     let is_open = query.since_s.is_none() && query.until_s.is_none() && query.request.is_none();
-    if let Some(month) = report.month.or_else(|| is_open.then(|| Month::of(now.timestamp() as u64))) {
+    if let Some(month) =
+        report.month.or_else(|| is_open.then(|| Month::of(now.timestamp().as_second() as u64)))
+    {
         query.since_s = Some(month.seconds().start);
         query.until_s = Some(month.seconds().end);
     }
@@ -88,21 +92,21 @@ fn parse_id(text: &str) -> anyhow::Result<String> {
     Ok(id)
 }
 
-/// Returns seconds since 1970. A day without a time is its beginning.
-fn parse_time<Zone: TimeZone>(text: &str, now: &DateTime<Zone>) -> anyhow::Result<u64> {
+/// Returns seconds since 1970. A day without a time is its beginning. A time that a change of the clocks repeats is
+/// the earlier one, and one that it skips is moved ahead by the gap.
+fn parse_time(text: &str, now: &ZonedDateTime) -> anyhow::Result<u64> {
     let parse = || {
         let text = text.trim();
         let whole = if text.contains(':') { ("today", text) } else { (text, "00:00") };
         let (day, time) = text.split_once([' ', 'T']).unwrap_or(whole);
         let day = match day {
-            "today" => now.date_naive(),
-            "yesterday" => now.date_naive().checked_sub_days(Days::new(1))?,
-            date => NaiveDate::parse_from_str(date, "%Y-%m-%d").ok()?,
+            "today" => now.date(),
+            "yesterday" => now.date().yesterday().ok()?,
+            date => Date::strptime("%Y-%m-%d", date).ok()?,
         };
 
-        let time =
-            ["%H:%M", "%H:%M:%S"].iter().find_map(|form| NaiveTime::parse_from_str(time, form).ok())?;
-        u64::try_from(now.timezone().from_local_datetime(&day.and_time(time)).earliest()?.timestamp()).ok()
+        let time = ["%H:%M", "%H:%M:%S"].iter().find_map(|form| Time::strptime(form, time).ok())?;
+        u64::try_from(now.time_zone().to_timestamp(day.to_datetime(time)).ok()?.as_second()).ok()
     };
     parse().with_context(|| {
         format!(
@@ -130,8 +134,7 @@ fn document(found: &FoundRequests) -> Document {
 
 fn row(request: &PastRequest) -> Row {
     let optional = |value: &Option<String>| value.as_ref().map_or(Cell::Empty, text);
-    let arrival =
-        i64::try_from(request.at_ms).ok().and_then(|at_ms| Local.timestamp_millis_opt(at_ms).single());
+    let arrival = i64::try_from(request.at_ms).ok().and_then(|at_ms| Timestamp::from_millisecond(at_ms).ok());
     let from = match &request.from {
         Some(key) if request.has_key => key.clone(),
         Some(machine) => format!("{machine} (no key)"),
@@ -139,7 +142,12 @@ fn row(request: &PastRequest) -> Row {
     };
 
     vec![
-        ("time", arrival.map_or(Cell::Empty, |at| text(at.format("%Y-%m-%d %H:%M:%S")))),
+        (
+            "time",
+            arrival.map_or(Cell::Empty, |at| {
+                text(at.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S"))
+            }),
+        ),
         ("request", text(&request.request)),
         ("from", text(from)),
         ("model", text(&request.model)),
@@ -185,21 +193,23 @@ fn outcome(request: &PastRequest) -> String {
 
 #[cfg(test)]
 mod tests {
-    use chrono::FixedOffset;
-
     use super::*;
 
     #[test]
     fn times_are_local_and_a_day_alone_is_its_beginning() {
-        let at = |text: &str| DateTime::<FixedOffset>::parse_from_rfc3339(text).unwrap();
-        let now = at("2027-01-01T00:30:00+02:00");
+        let at = |text: &str| text.parse::<Timestamp>().unwrap();
+        let now = at("2027-01-01T00:30:00+02:00")
+            .to_zoned_datetime(TimeZone::posix("EET-2EEST,M3.5.0/3,M10.5.0/4").unwrap());
         for (text, expected) in [
             ("15:00", "2027-01-01T13:00:00Z"),
             ("yesterday 15:00", "2026-12-31T13:00:00Z"),
             ("2026-12-30", "2026-12-29T22:00:00Z"),
+            ("2026-7-1 9:05", "2026-07-01T06:05:00Z"),
+            ("2026-10-25 03:30", "2026-10-25T00:30:00Z"),
+            ("2026-03-29 03:30", "2026-03-29T01:30:00Z"),
             ("2026-12-30T15:00:07", "2026-12-30T13:00:07Z"),
         ] {
-            assert_eq!(parse_time(text, &now).unwrap(), at(expected).timestamp() as u64, "{text}");
+            assert_eq!(parse_time(text, &now).unwrap(), at(expected).as_second() as u64, "{text}");
         }
         for bad in ["", "3pm", "25:00", "30.12.2026", "1969-01-01"] {
             assert!(parse_time(bad, &now).is_err(), "{bad}");

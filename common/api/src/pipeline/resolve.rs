@@ -88,8 +88,6 @@ struct Target<'a> {
     /// Whether the answer is a new turn after an assistant's final message.
     begins_turn: bool,
     shows_schemas: bool,
-    /// The caller's salt for cache keys.
-    cache_salt: u64,
 }
 
 /// Resolves a request; prompts for another program's server stay text. `lane` is its class and the size of its body.
@@ -105,7 +103,6 @@ pub(crate) async fn resolve<B: Backend>(
     keeps_renderer: bool,
 ) -> Result<(CompletionRequest, Resolved), Refusal> {
     let origin = origin_of(backend, caller);
-    let cache_salt = CacheScope::of(CallerId::new(caller.cache_salt(), origin)).number();
     request.image_notes += images::replace_left_out(request.messages_mut())?;
     if model.digests.is_adopted() {
         return for_adopted(request, model, usable_context(backend, model, origin));
@@ -118,6 +115,7 @@ pub(crate) async fn resolve<B: Backend>(
     let (mut request, files) = match spec {
         Some(spec) => {
             let size = PromptSize::new(model, usable_context, "messages");
+            let cache_salt = CacheScope::of(CallerId::new(caller.cache_salt(), origin)).number();
             Box::pin(image_files::load(request, spec, size, lane, cache_salt)).await?
         }
         None => (request, None),
@@ -129,7 +127,6 @@ pub(crate) async fn resolve<B: Backend>(
         default_effort: backend.default_effort(&model.name),
         class: lane.0,
         shows_schemas: backend.access().shows_schemas(),
-        cache_salt,
         files,
         with_images: None,
     };
@@ -368,7 +365,7 @@ fn has_long_question(messages: &[Message], text: &str, tokens: usize) -> bool {
 
 /// The prompt has the `shown` messages. Its boundaries are those of the client's own, which its next turn repeats.
 fn encode_messages(
-    Target { text, default_effort, class, cache_salt, .. }: Target<'_>,
+    Target { text, default_effort, class, .. }: Target<'_>,
     request: &CompletionRequest,
     [messages, shown]: [&[Message]; 2],
     size: PromptSize,
@@ -399,17 +396,11 @@ fn encode_messages(
     let rendered = rendered.map_err(|error| invalid(error.to_string()))?;
     size.check(text, &rendered.text)?;
     let encoded = match (is_whole, files) {
-        (true, Some(files)) => text.encode_chat_with_images(
-            &conversation,
-            &rendered.text,
-            &files.spec,
-            &files.tokens(),
-            cache_salt,
-        ),
-        (true, None) => text.encode_chat(&conversation, &rendered.text, cache_salt),
-        (false, Some(files)) => {
-            text.encode_with_images(&rendered.text, &files.spec, &files.tokens(), cache_salt)
+        (true, Some(files)) => {
+            text.encode_chat_with_images(&conversation, &rendered.text, &files.spec, &files.tokens())
         }
+        (true, None) => text.encode_chat(&conversation, &rendered.text),
+        (false, Some(files)) => text.encode_with_images(&rendered.text, &files.spec, &files.tokens()),
         (false, None) => text.encode(&rendered.text).map(|ids| EncodedChat { ids, ..EncodedChat::default() }),
     };
     Ok((rendered, encoded.map_err(|error| invalid(error.to_string()))?))

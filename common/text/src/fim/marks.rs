@@ -1,6 +1,6 @@
 //! The marks of each model family, found by their text in the vocabulary.
 
-use tokenizers::Tokenizer;
+use crate::tokenizer::Tokenizer;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {

@@ -6,7 +6,6 @@ use pomona_common::protocol::control::TextBundle;
 use pomona_grammar::{Constraint, Vocabulary};
 use pomona_text::{Call, Conversation, Message, ModelText, Part, Rendered, RequiredTool, ToolCall};
 use serde_json::{Map, Value, json};
-use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 
 use super::templates;
 
@@ -81,9 +80,9 @@ struct Model {
 
 impl Model {
     fn new(name: &str, special: &[&str]) -> Self {
-        let mut letters: Vec<char> = ByteLevel::alphabet().into_iter().collect();
-        letters.sort_unstable();
-        let vocab = letters.iter().zip(0u32..).map(|(letter, id)| (letter.to_string(), id.into()));
+        // The letters with which a vocabulary writes the 256 bytes.
+        let letters = ('!'..='~').chain('¡'..='¬').chain('®'..='Ń');
+        let vocab = letters.zip(0u32..).map(|(letter, id)| (letter.to_string(), id.into()));
         let vocab: Map<String, Value> = vocab.collect();
         let added = special.iter().zip(256u32..).map(|(content, id)| {
             json!({ "id": id, "content": content, "special": true,

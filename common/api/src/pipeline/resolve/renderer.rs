@@ -16,7 +16,6 @@ pub(in crate::pipeline) struct Renderer {
     pub(super) default_effort: Option<Effort>,
     pub(super) class: Class,
     pub(super) shows_schemas: bool,
-    pub(super) cache_salt: u64,
     pub(super) files: Option<ImageFiles>,
     /// The request's messages with the places of `files`, which the request itself has lost.
     pub(super) with_images: Option<Vec<Message>>,
@@ -24,9 +23,9 @@ pub(in crate::pipeline) struct Renderer {
 
 impl Renderer {
     pub(super) fn target(&self, request: &CompletionRequest) -> Target<'_> {
-        let Self { usable_context, default_effort, class, shows_schemas, cache_salt, .. } = *self;
+        let Self { usable_context, default_effort, class, shows_schemas, .. } = *self;
         let (text, model, begins_turn) = (&*self.text, &self.model, begins_turn(request));
-        Target { text, model, usable_context, default_effort, class, begins_turn, shows_schemas, cache_salt }
+        Target { text, model, usable_context, default_effort, class, begins_turn, shows_schemas }
     }
 
     /// The messages that the engine got for a resolved request.
