@@ -65,8 +65,10 @@ check_encrypted_volume() (
     "$program" join "$token" --coordinator 127.0.0.1:7712 --service --no-pull
     wait_for_volume "$models"
     # `hdiutil isencrypted` cannot open an image that is attached.
-    hdiutil info -plist | plutil -convert json -o - - |
-        jq -e '.images[] | select(."image-path" | endswith("/.pomona-rented/node/models.sparsebundle")) | ."image-encrypted"'
+    hdiutil info | awk '
+        $1 == "image-path" { is_ours = /\/\.pomona-rented\/node\/models\.sparsebundle$/ }
+        is_ours && $1 == "image-encrypted" { is_encrypted = $NF == "true" }
+        END { exit !is_encrypted }'
     touch "$models/.kept"
 
     hdiutil detach -force "$models"

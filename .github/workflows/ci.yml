@@ -32,7 +32,7 @@ jobs:
     env:
       BACKEND: ${{ startsWith(matrix.runner, 'macos') && 'metal' || 'cpu' }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: toolchain
@@ -64,7 +64,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain
@@ -83,7 +83,7 @@ jobs:
       # A hosted Mac has 7 GB, and the second tier runs many engines at once.
       POMONA_ENGINE_DEVICE: cpu
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: toolchain
@@ -133,7 +133,7 @@ jobs:
     runs-on: ${{ github.event_name == 'push' && vars.METAL_RUNNER || 'macos-26' }}
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: toolchain
@@ -158,12 +158,12 @@ jobs:
     runs-on: macos-26
     timeout-minutes: 195
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: toolchain
         uses: ./.github/actions/toolchain
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
       - id: build

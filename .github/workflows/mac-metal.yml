@@ -26,11 +26,11 @@ jobs:
     continue-on-error: ${{ inputs.may-fail }}
     timeout-minutes: 75
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: download
-        uses: actions/download-artifact@v7
+        uses: actions/download-artifact@v8
         with:
           name: packages-macos
           path: dist

@@ -13,10 +13,19 @@ use crate::commands::{cargo, output, run};
 const FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1 --cfg fuzzing";
+/// The fuzzer is a workspace of its own.
+const WORKSPACE: &str = "fuzz/libfuzzer";
 /// Memory that no input may need, in MiB.
 const MEMORY_MIB: u32 = 2048;
 /// Time that no input may need, in seconds.
 const SLOW_S: u32 = 10;
+
+/// Fails if the fuzzer's own lock file no longer fits the manifests.
+pub(crate) fn check_lock() -> anyhow::Result<()> {
+    let mut resolve = cargo();
+    resolve.current_dir(crate::root().join(WORKSPACE)).args(["update", "--workspace", "--locked", "--quiet"]);
+    run("cargo update", &mut resolve).with_context(|| format!("run `cargo update` in {WORKSPACE}"))
+}
 
 /// Fuzzes one target, or each of them, for so many seconds.
 pub(crate) fn fuzz(target: Option<&str>, seconds: u32) -> anyhow::Result<()> {
@@ -32,7 +41,7 @@ pub(crate) fn fuzz(target: Option<&str>, seconds: u32) -> anyhow::Result<()> {
     run(
         "fuzz: build",
         cargo()
-            .current_dir(crate::root().join("fuzz/libfuzzer"))
+            .current_dir(crate::root().join(WORKSPACE))
             .args(["build", "--release", "--locked", "--target", &host])
             .env("CARGO_TARGET_DIR", &folder)
             .env("RUSTFLAGS", FLAGS),

@@ -23,6 +23,7 @@ pub(crate) fn verify(options: &VerifyOptions, report: &mut Report) -> anyhow::Re
     report.step("page", crate::page::verify)?;
     crate::lint::verify(report)?;
     report.step("deny", deny)?;
+    report.step("fuzzer's lock", crate::fuzz::check_lock)?;
     if options.skip_rustdoc {
         report.skip("rustdoc", "long; `cargo xtask verify` runs it");
     } else {

@@ -18,7 +18,7 @@ runs:
         STEPS: ${{ inputs.steps }}
       run: '"$GITHUB_ACTION_PATH/collect.sh" "$NAME" "$STEPS"'
     - if: ${{ always() }}
-      uses: actions/upload-artifact@v6
+      uses: actions/upload-artifact@v7
       with:
         name: findings-${{ inputs.name }}
         path: target/findings

@@ -14,7 +14,7 @@ runs:
         RUST: ${{ inputs.rust }}
       run: rustup toolchain install "$RUST" --profile minimal --component clippy,rustfmt,rust-docs && rustup default "$RUST"
     - if: runner.os == 'Linux'
-      uses: actions/setup-python@v6
+      uses: actions/setup-python@v7
       with:
         python-version: "3.11"
     - if: runner.os == 'Linux'

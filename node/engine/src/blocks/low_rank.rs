@@ -2,7 +2,7 @@
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
-use mlx_rs::ops::{addmm, concatenate, zeros_dtype};
+use mlx_rs::ops::{concatenate, zeros_dtype};
 
 use crate::runtime::backend::Backend;
 
@@ -18,10 +18,11 @@ pub struct LowRank {
 }
 
 impl LowRank {
-    /// Adds the product of `[N, in]` to the layer's output `[N, out]`, with two kernels.
+    /// Adds the product of `[N, in]` to the layer's output `[N, out]`.
     pub(crate) fn add_to(&self, y: &Array, x: &Array, backend: &Backend) -> Result<Array, Exception> {
         let low = backend.widen(x)?.matmul(self.a.t())?.as_dtype(x.dtype())?;
-        addmm(backend.widen(y)?, backend.widen(&low)?, self.b.t(), None, None)?.as_dtype(y.dtype())
+        // Metal's `addmm` reads past its addend unless the rows fill its tiles (mlx#5233).
+        backend.widen(&low)?.matmul(self.b.t())?.add(backend.widen(y)?)?.as_dtype(y.dtype())
     }
 
     /// The adapter of a layer whose rows are taken in another order.

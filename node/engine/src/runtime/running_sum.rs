@@ -3,7 +3,7 @@
 //! MLX 0.32.2 sized the grid of a scan by dividing the shape by the scanned block, axis by axis
 //! (`get_2d_grid_dims_common`). Unless the scanned axis is the last one of a dense array, a factor can be left over. Metal
 //! and CUDA then launch too many threadgroups, which write past the end: into weights, with Qwen3.5-27B's 48 heads.
-//! 0.32.5 divides by common factors, and bounds Metal's kernel. The guard can go once `compute-sanitizer` agrees on a GPU.
+//! 0.32.5 has mended that, but its exclusive sums of strided arrays are wrong on Metal and CUDA (mlx#4966), so the guard stays.
 
 use mlx_rs::Array;
 use mlx_rs::error::Exception;
