@@ -122,7 +122,7 @@ fn pending_load(
     if let Some(crashes) = engine_crashes(report) {
         return Some((format!("on {node}, {crashes}"), format!("run `pomona doctor` on {node}")));
     }
-    let detail = report.blocked.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+    let detail = report.blocked.as_ref().map_or_default(|why| format!(" ({why})"));
     Some(if report.failed.contains(model) {
         (format!("{node} failed to load it{detail}"), format!("see `pomona logs` on {node}"))
     } else {

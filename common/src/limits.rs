@@ -96,7 +96,7 @@ pub const NODES: usize = 256;
 pub const MODEL_FILES: usize = 512;
 /// Time limit of a pull's download, again of its copies, and of any copy's wait for its source. It outlasts a laptop's
 /// night, and 200 GB at 20 Mbit/s.
-pub const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub const COPY_TIMEOUT: Duration = Duration::from_hours(24);
 pub const MODEL_BYTES: u64 = 2 << 40;
 /// A manifest of the largest model.
 pub const MANIFEST_FRAME_BYTES: usize = 24 * 1024 * 1024;
@@ -181,7 +181,7 @@ pub const KEY_MODELS: usize = 16;
 /// Entries of one usage batch: at most 48 KiB of a command's 64 KiB.
 pub const BATCH_ENTRIES: usize = 256;
 /// Longest time for which a rotated secret is still accepted; longer ones are shortened to it.
-pub const KEY_GRACE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const KEY_GRACE_MAX: Duration = Duration::from_hours(720);
 /// Entries of the audit log in the replicated state, which each commit copies in memory.
 pub const AUDIT_KEPT: usize = 256;
 /// Characters that an entry of the audit log says of what was changed, and how.
@@ -195,7 +195,7 @@ pub const REVOKED_NODES: usize = 16_384;
 /// A join token is good for this long, unless its maker says otherwise.
 pub const TOKEN_LIFE: Duration = Duration::from_secs(600);
 /// The longest life a join token may be given.
-pub const TOKEN_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
+pub const TOKEN_LIFE_MAX: Duration = Duration::from_hours(24);
 /// Coordinators of a cluster: more make writes slower and nothing safer.
 pub const COORDINATORS: usize = 5;
 /// Longest round trip between coordinators that Raft's time limits are made for.
@@ -240,15 +240,15 @@ pub const KV_PENDING_TRANSFERS: usize = 64;
 /// Longest silence of a source of KV: far more than a step of its engine.
 pub const KV_TRANSFER_STALL: Duration = Duration::from_secs(60);
 /// Longest transfer of KV: 7 GB at 4 MB/s.
-pub const KV_TRANSFER_TIME: Duration = Duration::from_secs(1800);
+pub const KV_TRANSFER_TIME: Duration = Duration::from_mins(30);
 /// Shortest context whose KV follows it to another node. A Mac prefills a shorter one within a few seconds.
 pub const KV_TRANSFER_TOKENS: usize = 1024;
 /// Warm-ups before one move of an answer: the first copies the context, and each further one is far shorter.
 pub const WARM_UPS: u32 = 3;
 /// One warm-up. A target that cannot fetch KV prefills 100,000 tokens in about ten minutes.
-pub const WARM_UP_WAIT: Duration = Duration::from_secs(15 * 60);
+pub const WARM_UP_WAIT: Duration = Duration::from_mins(15);
 /// Lifetime of batch files and of ended jobs, unless the client asks for a shorter one: OpenAI's default.
-pub const BATCH_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const BATCH_RETENTION: Duration = Duration::from_hours(720);
 /// Batch jobs of a cluster. This and the next bounds keep the replicated state, which each commit copies, small.
 pub const BATCH_JOBS: u64 = 512;
 /// Batch jobs that have not ended: each has up to `JOB_SEGMENTS` references in the state.
@@ -272,9 +272,9 @@ pub const BATCH_FORM_BYTES: usize = 2 * 1024 * 1024;
 /// Body of `POST /v1/batches`, which has only an id and metadata.
 pub const JOB_PARAMETERS_BYTES: u64 = 1024 * 1024;
 /// Longest completion window: a few machines may need more than OpenAI's 24 hours.
-pub const JOB_WINDOW: Duration = Duration::from_secs(7 * 24 * 3600);
+pub const JOB_WINDOW: Duration = Duration::from_hours(168);
 /// Age up to which a job counts as the result of an SDK's earlier attempt: three attempts of ten minutes.
-pub const JOB_RETRY_WINDOW: Duration = Duration::from_secs(30 * 60);
+pub const JOB_RETRY_WINDOW: Duration = Duration::from_mins(30);
 /// Result segments of a running job. Merging keeps them near the logarithm of its lines, which is far fewer.
 pub const JOB_SEGMENTS: usize = 32;
 /// Requests of one batch job, as at OpenAI.

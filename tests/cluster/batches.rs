@@ -135,7 +135,7 @@ impl Site {
             let status = status(&self.coordinators[0]);
             let mut nodes = status["nodes"].as_array().into_iter().flatten();
             let node = nodes.find(|node| node["id"] == id.trim());
-            node.map(|node| node["report"]["engine"].clone()).unwrap_or_default()
+            node.map_or_default(|node| node["report"]["engine"].clone())
         };
         eventually("the mini gets the model", SOON, || engine()["models"][MODEL].is_object());
         let loaded = Instant::now();

@@ -24,9 +24,8 @@ fn ask(port: u16, path: &str, body: &Value, header: (&str, &str)) -> Option<(Val
     let request =
         pomona_rig::http::agent().post(format!("http://127.0.0.1:{port}{path}")).header(header.0, header.1);
     let mut response = request.send(body.to_string()).ok().filter(|response| response.status() == 200)?;
-    let headers = ["x-pomona-fingerprint", "x-pomona-node"].map(|name| {
-        response.headers().get(name).map(|value| value.to_str().unwrap().to_owned()).unwrap_or_default()
-    });
+    let headers = ["x-pomona-fingerprint", "x-pomona-node"]
+        .map(|name| response.headers().get(name).map_or_default(|value| value.to_str().unwrap().to_owned()));
     Some((serde_json::from_str(&response.body_mut().read_to_string().unwrap()).unwrap(), headers))
 }
 

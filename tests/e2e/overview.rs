@@ -11,11 +11,11 @@ use crate::offload::{is_loaded, node};
 /// Null while the coordinator does not answer.
 fn get(at: &Machine, path: &str) -> Value {
     let response = at.admin("GET", &format!("/admin/v1/{path}"), &Value::Null);
-    response.map(|(_, body)| body).unwrap_or_default()
+    response.map_or_default(|(_, body)| body)
 }
 
 fn list(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
+    value.as_array().map_or_default(Vec::as_slice)
 }
 
 fn assert_node_is_described(coordinator: &Machine, id: &str) {

@@ -11,7 +11,7 @@ use crate::golden;
 const THINKING_MODEL: &str = "smollm3";
 /// Each token of this model reads 12 GB on a CPU.
 const GOLDEN_TOKENS: usize = 16;
-const SLOW_TIMEOUT: Duration = Duration::from_secs(1200);
+const SLOW_TIMEOUT: Duration = Duration::from_mins(20);
 /// Replaces the template's own instructions of 250 tokens.
 const SYSTEM: &str = "Be brief.";
 

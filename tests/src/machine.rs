@@ -298,7 +298,7 @@ impl Machine {
 
     /// From now on its GPU runs out of memory at requests with so many tokens or more, or at none.
     pub fn fail_gpu(&self, tokens: Option<u32>) {
-        let text = tokens.map(|tokens| tokens.to_string()).unwrap_or_default();
+        let text = tokens.map_or_default(|tokens| tokens.to_string());
         std::fs::write(self.path(GPU_FAULT), text).expect("a file");
     }
 

@@ -58,7 +58,7 @@ pub(crate) fn write(
     figures: &Value,
     raw: &Value,
 ) -> anyhow::Result<()> {
-    let setting = given_programs().map(|folder| format!("{PROGRAMS_VARIABLE}={folder} ")).unwrap_or_default();
+    let setting = given_programs().map_or_default(|folder| format!("{PROGRAMS_VARIABLE}={folder} "));
     let result = json!({
         "command": format!("{setting}cargo xtask bench {name}"),
         "date": output("date", Command::new("date").args(["-u", "+%Y-%m-%d"]))?.trim(),
@@ -105,7 +105,7 @@ pub(crate) fn gpu() -> Option<String> {
 fn openblas() -> String {
     let packages =
         Command::new("dpkg-query").args(["-W", "-f", "${Version}", "libopenblas0-pthread"]).output();
-    packages.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+    packages.map_or_default(|output| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {

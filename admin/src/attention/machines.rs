@@ -25,7 +25,7 @@ const DISK_EMPTY: u64 = 1 << 30;
 const LEASE_NOTICE_S: u64 = 3600;
 
 /// A certificate with less time left has missed its renewal.
-pub const CERTIFICATE_LOW: Duration = Duration::from_secs(3 * 24 * 3600);
+pub const CERTIFICATE_LOW: Duration = Duration::from_hours(72);
 
 /// Severity and remedy, if so few bytes are too few.
 pub fn low_disk(free_bytes: u64) -> Option<(Severity, &'static str)> {

@@ -75,7 +75,7 @@ fn sentence(summary: &Summary, bill: &Bill<'_>) -> String {
         [why] => format!("; records may be missing, since {why}"),
         [why, ..] => format!("; records may be missing, since {why}, and for other reasons"),
     };
-    let cost = bill.sentence().map(|cost| cost + " ").unwrap_or_default();
+    let cost = bill.sentence().map_or_default(|cost| cost + " ");
     if requests + missed_minutes == 0 && cost.is_empty() {
         return format!("The ledger has no records of this month{caveat}.");
     }

@@ -58,7 +58,7 @@ pub fn document(ticket: GateEvidence) -> Document {
         Table::new("knobs", knobs.map(|(knob, value)| vec![("knob", text(knob)), ("value", count(value))])),
     ];
 
-    let of_machine = name.map(|name| format!(" of {name}")).unwrap_or_default();
+    let of_machine = name.map_or_default(|name| format!(" of {name}"));
     Document {
         title: format!("Ticket {}: the {} gate{of_machine} has tripped", ticket.number, ticket.gate),
         charts: vec![chart(&ticket, &readings)],

@@ -90,7 +90,7 @@ fn asks_for_all(words: &[OsString]) -> bool {
 fn short_help(command: &Command) -> String {
     let styles = command.get_styles();
     let (header, literal) = (styles.get_header(), styles.get_literal());
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     let mut help = format!("{about}\n{header}Usage:{header:#} pomona [--json] COMMAND\n\n");
     for (name, summary) in FIRST_DAY {
         let _ = writeln!(help, "  {literal}{name:10}{literal:#}{summary}");

@@ -30,7 +30,7 @@ use crate::host::start::start_command;
 use crate::terminal::tables;
 
 /// Guards against a hung endpoint only: a running one ends stalled answers itself.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const REQUEST_TIMEOUT: Duration = Duration::from_hours(24);
 /// Time limit of requests that an endpoint answers from memory.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 

@@ -43,7 +43,7 @@ impl Departure {
             let id = admin::call_within(config, LISTING_TIMEOUT, &membership::SHOW_NODE, [&node])?.id;
             let grants = admin::call_within(config, LISTING_TIMEOUT, &operators::LIST, [])?.grants;
             let grant = grants.into_iter().find(|grant| grant.node == id);
-            Some(grant.map(|grant| Self::read(config, &grant.name, Some(id))).unwrap_or_default())
+            Some(grant.map_or_default(|grant| Self::read(config, &grant.name, Some(id))))
         };
         find().unwrap_or_else(|| Self::unknown(&format!("an operator on {node}")))
     }

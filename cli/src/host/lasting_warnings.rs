@@ -12,7 +12,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 const MARK: &str = "lasting";
 /// A condition has ended once its warning has not come for this long. No loop has longer rounds.
-const QUIET: Duration = Duration::from_secs(5 * 60);
+const QUIET: Duration = Duration::from_mins(5);
 /// Beyond so many conditions at a time, further ones are logged in every round.
 const MAX_CONDITIONS: usize = 256;
 

@@ -61,7 +61,7 @@ const EXIT_INTERRUPTED: i32 = 130;
 /// The longest window: a few minis may need more than a day, and the user can cancel.
 const COMPLETION_WINDOW: &str = "168h";
 /// Outlasts a laptop's night away from its cluster.
-const LONG_OUTAGE: Duration = Duration::from_secs(24 * 3600);
+const LONG_OUTAGE: Duration = Duration::from_hours(24);
 
 pub(crate) fn run(
     config: &Config,
@@ -419,7 +419,7 @@ fn read_prices(path: &Path) -> anyhow::Result<PriceList> {
 fn unused_path(folder: &Path, input: &str) -> PathBuf {
     let input = Path::new(input);
     let stem = input.file_stem().unwrap_or_default().to_string_lossy();
-    let extension = input.extension().map(|text| format!(".{}", text.to_string_lossy())).unwrap_or_default();
+    let extension = input.extension().map_or_default(|text| format!(".{}", text.to_string_lossy()));
     let (mut path, mut number) = (folder.join(format!("{stem}.answers{extension}")), 1);
     while path.symlink_metadata().is_ok() {
         number += 1;

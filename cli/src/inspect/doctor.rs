@@ -113,7 +113,7 @@ fn independent_facts(config: &Config) -> Facts {
         let status = scope.spawn(|| statuses(config));
         let ports = [Part::Node, Part::Coordinator].map(|part| scope.spawn(move || http_port(config, part)));
         let sightings = scope.spawn(move || cluster.and_then(sightings));
-        let coordinators = probes.map(reach).unwrap_or_default();
+        let coordinators = probes.map_or_default(reach);
         (result(status), ports.map(result), coordinators, result(sightings))
     });
     let sees_none = sightings.as_ref().is_some_and(Vec::is_empty);

@@ -66,7 +66,7 @@ fn team_line(status: Option<&Status>, has_coordinator: bool) -> String {
     match (&team.url, down) {
         (Some(url), down) => {
             let open = (team.urls.len() > 1).then(|| format!("; open at {} coordinators", team.urls.len()));
-            let down = down.map(|down| format!("; {down}")).unwrap_or_default();
+            let down = down.map_or_default(|down| format!("; {down}"));
             format!("The team: {url} (needs an API key{}){down}", open.unwrap_or_default())
         }
         (None, Some(down)) => format!("The team: {down}"),

@@ -70,7 +70,7 @@ pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
 
 /// Whether the coordinators refuse the running node because another process has its identity.
 fn is_duplicate(config: &Config) -> bool {
-    let causes = own_status(config).map(|own| own.value.not_ready).unwrap_or_default();
+    let causes = own_status(config).map_or_default(|own| own.value.not_ready);
     causes.iter().any(|cause| NodeRefusal::in_message(cause) == Some(NodeRefusal::Duplicate))
 }
 

@@ -351,7 +351,7 @@ impl Updater<'_> {
                 "version": version,
                 "previous": journal.map(|journal| &journal.from),
                 "prefix": prefix,
-                "start": journal.map(|journal| journal.processes.to_type(self.config)).unwrap_or_default(),
+                "start": journal.map_or_default(|journal| journal.processes.to_type(self.config)),
             }));
             return;
         }

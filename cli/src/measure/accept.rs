@@ -191,7 +191,7 @@ impl Runner<'_> {
             .context("the change broke no budget, but keeping it failed (see `pomona knobs show`)")?;
 
         // A cluster's first change follows the version that stores the configured knobs.
-        let history = admin::get(self.config, &knobs::SHOW).map(|shown| shown.history).unwrap_or_default();
+        let history = admin::get(self.config, &knobs::SHOW).map_or_default(|shown| shown.history);
         let own = history.iter().find(|version| version.by.contains(&self.run.name()));
         Ok(Step::Kept { version: own.map_or(parent + 1, |own| own.version) })
     }
@@ -231,7 +231,7 @@ impl Runner<'_> {
     fn announce(&self, what: String) {
         let (done, total) = (self.run.measurements().count() as u32, 2 * self.plan.loads.len() as u32);
         let left = (self.bar.elapsed() * (total - done)).checked_div(done);
-        let left = left.map(|left| format!("; about {} left", HumanDuration(left))).unwrap_or_default();
+        let left = left.map_or_default(|left| format!("; about {} left", HumanDuration(left)));
         self.bar.suspend(|| tables::inform(&format!("[{}/{total}] {what}{left}", done + 1)));
     }
 }

@@ -86,7 +86,7 @@ fn overview_cell(document: &Document, column: &str) -> String {
     let overview = document.tables.iter().filter(|table| table.name == "ticket");
     let mut cells = overview.flat_map(|table| &table.rows).flatten();
     let cell = cells.find(|(name, _)| *name == column);
-    cell.map(|(_, cell)| cell.as_str().to_owned()).unwrap_or_default()
+    cell.map_or_default(|(_, cell)| cell.as_str().to_owned())
 }
 
 fn list(tickets: Vec<ListedTicket>, json: bool) {

@@ -51,7 +51,7 @@ fn parse(setting: &str) -> anyhow::Result<(String, Value)> {
 }
 
 fn number(value: Option<f64>) -> String {
-    value.map(|value| value.to_string()).unwrap_or_default()
+    value.map_or_default(|value| value.to_string())
 }
 
 fn show_model(ModelSampling { own, in_force, reasoning_effort, .. }: &ModelSampling) {
@@ -60,7 +60,7 @@ fn show_model(ModelSampling { own, in_force, reasoning_effort, .. }: &ModelSampl
         vec![
             field.to_owned(),
             number(in_force.map(|field| field.value)),
-            in_force.map(|field| field.source.clone()).unwrap_or_default(),
+            in_force.map_or_default(|field| field.source.clone()),
             number(own.as_ref().and_then(|own| own.get(field))),
         ]
     };

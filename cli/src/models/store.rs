@@ -326,7 +326,7 @@ fn is_path(source: &str) -> bool {
 
 /// Where Ollama and LM Studio keep their models.
 fn homes() -> Homes {
-    let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
+    let home = std::env::var_os("HOME").map_or_default(PathBuf::from);
     let ollama = std::env::var_os("OLLAMA_MODELS").filter(|folder| !folder.is_empty());
     let usual = || vec![home.join(".ollama/models"), "/usr/share/ollama/.ollama/models".into()];
     Homes {

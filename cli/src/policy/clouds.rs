@@ -29,7 +29,7 @@ pub(crate) fn run(config: &Config, command: &CloudCommand, json: bool) -> anyhow
                  names it. `pomona cloud spills` lists them."
             ));
             // The approval stands even if this fails.
-            let clouds = admin::get(config, &api::LIST).map(|listed| listed.clouds).unwrap_or_default();
+            let clouds = admin::get(config, &api::LIST).map_or_default(|listed| listed.clouds);
             clouds.iter().filter(|cloud| cloud.name.as_str() == name).for_each(say_unpriced);
         }
         CloudCommand::Revoke { name } => {

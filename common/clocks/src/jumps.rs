@@ -9,7 +9,7 @@ use crate::setback::Setbacks;
 
 /// Time for which a new setting of the clock has to last before deletions go by it. With the slowest sweep, they
 /// wait for less than 15 minutes.
-pub const JUMP_HOLD: Duration = Duration::from_secs(13 * 60);
+pub const JUMP_HOLD: Duration = Duration::from_mins(13);
 /// Smaller steps are the ordinary corrections of a time server.
 const MAX_DRIFT_S: u64 = 60;
 /// Both clocks are read in whole seconds.
@@ -168,7 +168,7 @@ mod tests {
     const BOOTED_S: u64 = 1_800_000_000;
     const DAY_S: i64 = 86_400;
     const HOLD_S: u64 = JUMP_HOLD.as_secs();
-    const RETENTION: Duration = Duration::from_secs(30 * 86_400);
+    const RETENTION: Duration = Duration::from_hours(720);
 
     /// Looks at `boot_s` with a clock that is `ahead_s` ahead, and returns how far deletions are ahead.
     fn look(watch: &mut JumpWatch, boot_s: u64, ahead_s: i64) -> i64 {

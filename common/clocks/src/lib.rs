@@ -28,7 +28,7 @@ pub use sleep::{SleepWatch, next_wake};
 pub use ticks::{early_ticks, next_tick, tick, ticks};
 
 /// Clocks of two machines may differ by this much.
-pub const TOLERANCE: Duration = Duration::from_secs(15 * 60);
+pub const TOLERANCE: Duration = Duration::from_mins(15);
 /// Readings no further apart count as one moment.
 const MAX_READING_GAP: Duration = Duration::from_millis(50);
 /// The file of a script, if there is one.

@@ -270,7 +270,7 @@ mod tests {
             };
             let machines = || async { Err(Refused::Final(full(7))) };
             let outcome = waiting.hold_or_spill(&request(Class::Batch), &list, machines, Ok(cloud)).await;
-            let said = outcome.err().map(|failure| failure.to_string()).unwrap_or_default();
+            let said = outcome.err().map_or_default(|failure| failure.to_string());
             assert_eq!(said.contains("cloud fallback also failed: HTTP 401"), times.end > 1, "{said}");
             assert!(times.contains(&count.get()), "{list}: {}", count.get());
         }

@@ -28,7 +28,7 @@ const AUTHORITY_DAYS: i64 = 3650;
 /// Validity of a leaf. Short, so that revocation is needed rarely.
 const LEAF_VALIDITY: Duration = Duration::hours(24);
 /// The same as a `std` duration. Without a majority that renews it, a node is out after this time.
-pub const CERTIFICATE_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
+pub const CERTIFICATE_LIFE: std::time::Duration = std::time::Duration::from_hours(24);
 /// HKDF salt of store keys.
 const STORE_LABEL: &[u8] = b"pomona store key 1";
 

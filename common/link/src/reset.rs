@@ -38,7 +38,7 @@ pub(crate) fn server_socket(
     config: quinn::ServerConfig,
     key: Option<ResetKey>,
 ) -> Result<quinn::Endpoint, LinkError> {
-    let endpoint = key.map(ResetKey::into_config).unwrap_or_default();
+    let endpoint = key.map_or_default(ResetKey::into_config);
     UdpSocket::bind(address)
         .and_then(|socket| {
             quinn::Endpoint::new(endpoint, Some(config), socket, Arc::new(crate::timers::AlignedRuntime))

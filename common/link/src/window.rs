@@ -22,7 +22,7 @@ pub(crate) struct WindowHandle {
 
 pub(crate) fn handle(connection: &quinn::Connection) -> Arc<WindowHandle> {
     let window = connection.congestion_state().into_any().downcast::<Window>();
-    window.map(|window| window.handle).unwrap_or_default()
+    window.map_or_default(|window| window.handle)
 }
 
 #[derive(Debug, Default)]

@@ -18,9 +18,9 @@ use pomona_common::{Class, NodeId, Request, limits};
 const BLOCK_TOKENS: usize = 64;
 /// Time for which a prefix is taken to stay cached: enough for a person's next question. Later, engines will have used
 /// the room for others.
-pub const PREFIX_TTL: Duration = Duration::from_secs(15 * 60);
+pub const PREFIX_TTL: Duration = Duration::from_mins(15);
 /// Time for which a prefix is taken to stay in a node's disk cache, as by that cache's default.
-const STORED_PREFIX_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
+const STORED_PREFIX_TTL: Duration = Duration::from_hours(168);
 /// No source of KV is guessed for a prompt of which a known one lacks at most this part: that is a usual next turn.
 const USUAL_GROWTH_DIVISOR: usize = 10;
 /// Hashes in all, enough for 80 conversations of 100,000 tokens. Beyond it the older half is forgotten.

@@ -29,7 +29,7 @@ impl MachineDescription {
             memory_bytes: machine.memory_total.value().map(|bytes| bytes.get()),
             os: machine.os.clone(),
             version: version.to_owned(),
-            build: report.engine.as_ref().map(|engine| engine.build.clone()).unwrap_or_default(),
+            build: report.engine.as_ref().map_or_default(|engine| engine.build.clone()),
         }
     }
 }

@@ -49,7 +49,7 @@ pub enum UpstreamError {
     Unreachable(String),
     #[error("the server redirects (HTTP {0}), and redirects are not followed: configure the final URL")]
     Redirects(u16),
-    #[error("the server returned HTTP {status}{}", code.as_deref().map(|code| format!(" ({code})")).unwrap_or_default())]
+    #[error("the server returned HTTP {status}{}", code.as_deref().map_or_default(|code| format!(" ({code})")))]
     Refused {
         status: u16,
         /// Its name for the reason, where that is one word.

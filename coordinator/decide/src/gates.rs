@@ -186,7 +186,7 @@ fn kills(
     });
     let models: BTreeSet<&ModelName> = known.keys().copied().chain(open).collect();
     for model in models {
-        let at_s = known.get(model).map(Vec::as_slice).unwrap_or_default();
+        let at_s = known.get(model).map_or_default(Vec::as_slice);
         let subject = (Gate::Kills, Some(model.clone()));
         let stage = state.gates.stage(id, &subject);
         let too_many = at_s.len() as f32 > rule.limit;

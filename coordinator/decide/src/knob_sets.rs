@@ -89,7 +89,7 @@ pub fn starting_set(groups: &[KnobGroup], is_changed: impl Fn(&str) -> bool) -> 
     let mut differing = KnobValues::all(groups);
     differing.retain(|knob| knob.nodes.len() > 1);
     if differing.iter().all(|knob| is_changed(&knob.name)) {
-        return Ok(groups.first().map(|group| group.knobs.clone()).unwrap_or_default());
+        return Ok(groups.first().map_or_default(|group| group.knobs.clone()));
     }
 
     let differences = differing.iter().map(KnobValues::describe).collect::<Vec<_>>().join("; ");

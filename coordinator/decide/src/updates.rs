@@ -168,7 +168,7 @@ impl<'a> Updates<'a> {
         for listed in self.state.catalogue.values() {
             let proposal = self.proposal(&listed.name);
             let (proposed, proposed_by) = proposal.map(|proposal| (proposal.version, proposal.by)).unzip();
-            let holders = proposed.map(|version| self.holders(version)).unwrap_or_default();
+            let holders = proposed.map_or_default(|version| self.holders(version));
             for (id, node) in self.inventory {
                 let wanted = match (proposed, holders.get(id)) {
                     (

@@ -135,8 +135,7 @@ impl World {
     fn obey(&mut self) {
         for (id, inventory) in &mut self.inventory {
             let target = self.state.plan.nodes.get(id);
-            inventory.loaded =
-                target.map(|target| target.models.keys().cloned().collect()).unwrap_or_default();
+            inventory.loaded = target.map_or_default(|target| target.models.keys().cloned().collect());
             let used: u64 = inventory.loaded.iter().map(|name| self.state.catalogue[name].weight_bytes).sum();
             let total = inventory.memory_total.unwrap();
             inventory.memory_available = Some(total.saturating_sub(used));

@@ -34,7 +34,7 @@ pub(super) fn lost_with(admin: &Admin, inventory: &Inventory, node: NodeId) -> V
     for copy in &mut copies {
         // Nothing is copied from a node that is not departing yet.
         let order = ordered.iter().find(|order| order.model == copy.model);
-        copy.destinations = order.map(|order| order.destinations.clone()).unwrap_or_default();
+        copy.destinations = order.map_or_default(|order| order.destinations.clone());
     }
     copies.into_iter().map(|copy| with_names(admin, &state, copy)).collect()
 }

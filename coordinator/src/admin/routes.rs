@@ -148,7 +148,7 @@ fn event_body<E: Serialize + Send + 'static>(events: impl Stream<Item = Event<E>
         let frame = match tokio::time::timeout(HEARTBEAT_INTERVAL, events.next()).await {
             Ok(event) => {
                 let Event { id, name, data } = event?;
-                let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
+                let id = id.map_or_default(|id| format!("id: {id}\n"));
                 format!("{id}event: {name}\ndata: {}\n\n", to_json(&data).ok()?)
             }
             Err(_) => ":\n\n".to_owned(),

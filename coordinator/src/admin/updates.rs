@@ -38,7 +38,7 @@ async fn progress(admin: AdminCaller, [name]: [String; 1], (): ()) -> Result<Upd
 }
 
 fn stage(admin: &Admin, node: NodeId, model: &ModelName, holder: HolderStage) -> Stage {
-    let snapshot = admin.backend.sessions.get(node).map(|node| node.snapshot()).unwrap_or_default();
+    let snapshot = admin.backend.sessions.get(node).map_or_default(|node| node.snapshot());
     let next = model.next_version();
     let waiting = || waiting_stage(admin, &admin.backend.replica.known(), node, &next);
 

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use crate::membership::Admission;
 
 /// Certificates are replaced at half of their 24 hours.
-const RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);
+const RENEW_AFTER: Duration = Duration::from_hours(12);
 /// Interval at which their age is checked.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const DAY_S: u64 = 24 * 3600;

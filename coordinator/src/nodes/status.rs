@@ -33,7 +33,7 @@ fn node(
 ) -> NodeStatus {
     let connected = sessions.get(id);
     let connected = connected.as_deref();
-    let snapshot = connected.map(Connected::snapshot).unwrap_or_default();
+    let snapshot = connected.map_or_default(Connected::snapshot);
     let chip = snapshot.report.as_ref().map(|report| &report.machine.chip);
     let comfort_watts = chip.and_then(|chip| state.comfort(id, chip));
     let speed = |model: &ModelName| Some((model.clone(), *snapshot.model_speeds.get(model)?));

@@ -8,7 +8,7 @@ use pomona_common::ModelName;
 use pomona_common::machine::capacity::RESERVE_NOW_BYTES;
 
 /// Longest time for which an unused model stays while the system is short of memory.
-const LIMIT_UNDER_PRESSURE: Duration = Duration::from_secs(5 * 60);
+const LIMIT_UNDER_PRESSURE: Duration = Duration::from_mins(5);
 
 /// When each model of a node's target was last used. Times include the machine's sleep.
 #[derive(Debug, Clone, Default)]

@@ -8,13 +8,13 @@ use pomona_common::ModelName;
 use pomona_common::machine::gpu_limits::{GpuLimits, LengthLimit, MemoryLimit, USUAL_PROMPT_TOKENS};
 
 /// Time for which a length is refused after its first failure. Each recurrence doubles it.
-const INITIAL_REFUSAL: Duration = Duration::from_secs(5 * 60);
-const MAX_REFUSAL: Duration = Duration::from_secs(8 * 3600);
+const INITIAL_REFUSAL: Duration = Duration::from_mins(5);
+const MAX_REFUSAL: Duration = Duration::from_hours(8);
 /// A limit recurs if the GPU fails again within this time after its expiry.
 const RECURRENCE_WINDOW: Duration = Duration::from_secs(3600);
 /// Shares of the usual memory budget after one, two and more failures.
 const MEMORY_PERCENTS: [u32; 3] = [75, 50, 40];
-const MEMORY_LIMIT_DURATION: Duration = Duration::from_secs(30 * 60);
+const MEMORY_LIMIT_DURATION: Duration = Duration::from_mins(30);
 
 /// Limits are kept after their expiry, so that a recurrence is noticed.
 #[derive(Debug, Clone, Default)]

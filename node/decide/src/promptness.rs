@@ -15,7 +15,7 @@ use pomona_routing::recent_samples::RecentSamples;
 /// Shorter prompts mostly show fixed costs and the wait for a running step, not the time per token.
 const LONG_PROMPT_TOKENS: u32 = 512;
 /// Time for which the answers of other nodes count.
-const REMOTE_SAMPLE_TTL: Duration = Duration::from_secs(4 * 3600);
+const REMOTE_SAMPLE_TTL: Duration = Duration::from_hours(4);
 /// Steps of a kind that are remembered, and how many of them are needed to tell the usual time.
 const MAX_STEP_SAMPLES: usize = 32;
 const MIN_STEP_SAMPLES: usize = 4;

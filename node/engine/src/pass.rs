@@ -170,7 +170,7 @@ impl Pass {
 
     /// The tokens of a group that see each other. Only a chunk has any.
     pub(crate) fn blocks_of(&self, group: &Group) -> &[Range<u32>] {
-        self.blocks.get(group.feed).map(Vec::as_slice).unwrap_or_default()
+        self.blocks.get(group.feed).map_or_default(Vec::as_slice)
     }
 
     /// The position of each row's first token in a group, or in a part of one.

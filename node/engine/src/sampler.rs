@@ -129,7 +129,7 @@ mod tests {
     fn log_probabilities_are_normalised_and_ordered() {
         let sampling = Sampling { top_logprobs: Some(4), ..Sampling::greedy() };
         let (_, logprob) = sample(&[1.0, 2.0, 3.0, 0.0], &sampling, 0);
-        let top = logprob.map(|l| l.top).unwrap_or_default();
+        let top = logprob.map_or_default(|l| l.top);
         assert_eq!(top.iter().map(|t| t.0).collect::<Vec<_>>(), [2, 1, 0, 3]);
         let mass: f32 = top.iter().map(|t| t.1.exp()).sum();
         assert!((mass - 1.0).abs() < 1e-5);

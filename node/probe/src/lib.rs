@@ -129,7 +129,7 @@ impl Probe {
 
     /// Programs of macOS that were missing, failed or hung when they were last asked.
     pub fn failed_tools(&self) -> BTreeSet<&'static str> {
-        self.tools.as_ref().map(tools::Poller::failed).unwrap_or_default()
+        self.tools.as_ref().map_or_default(tools::Poller::failed)
     }
 
     /// Processes that the engine's server has started, the largest first, as of the last sample with its children;

@@ -260,14 +260,12 @@ pub(crate) fn has_battery() -> Option<bool> {
 
 /// The name of this start of the system.
 pub(crate) fn boot_session() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .map(|text| text.trim().to_owned())
-        .unwrap_or_default()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").map_or_default(|text| text.trim().to_owned())
 }
 
 /// Returns the release of the kernel.
 pub(crate) fn os_build() -> String {
-    fs::read_to_string("/proc/sys/kernel/osrelease").map(|text| text.trim().to_owned()).unwrap_or_default()
+    fs::read_to_string("/proc/sys/kernel/osrelease").map_or_default(|text| text.trim().to_owned())
 }
 
 /// By the socket's inode, which `/proc/net/tcp` and the process's own descriptors both name.

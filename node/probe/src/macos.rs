@@ -68,7 +68,7 @@ impl Sensors {
     /// macmon's thread ends on chips that it does not know.
     fn latest_power(&self) -> Power {
         let latest = self.power.lock().clone();
-        latest.filter(|(_, at)| at.elapsed() < MAX_READING_AGE).map(|(power, _)| power).unwrap_or_default()
+        latest.filter(|(_, at)| at.elapsed() < MAX_READING_AGE).map_or_default(|(power, _)| power)
     }
 
     /// The load of the GPU and the compressor.
@@ -97,8 +97,8 @@ impl Sensors {
     pub(crate) fn raw_values(&self) -> RawValues {
         let (level, pageable) = (sysctl_number(PRESSURE_LEVEL), sysctl_number(c"kern.memorystatus_level"));
         let pressure = format!("vm_pressure_level {level:?}, memorystatus_level {pageable:?}");
-        let pages = self.pages().map(|pages| format!("{pages:?}")).unwrap_or_default();
-        let thermal = thermal_level().map(|level| level.to_string()).unwrap_or_default();
+        let pages = self.pages().map_or_default(|pages| format!("{pages:?}"));
+        let thermal = thermal_level().map_or_default(|level| level.to_string());
         let swap = output("sysctl", &["-n", "vm.swapusage"]).unwrap_or_default();
         RawValues::from([
             ("gpu", (POWER_SOURCE, String::new())),

@@ -197,7 +197,7 @@ fn explain(misses: &[(SocketAddr, Miss)], known: &[SocketAddr], is_read: bool) -
             "the coordinator at {at} does not respond{unchanged}: check that its machine is awake and Pomona is running there"
         ));
     }
-    let at = listed(known.iter()).map(|at| format!(" at {at}")).unwrap_or_default();
+    let at = listed(known.iter()).map_or_default(|at| format!(" at {at}"));
     unreachable(format!(
         "no coordinator responds{at}{unchanged}: check the network, and that Pomona is running there"
     ))

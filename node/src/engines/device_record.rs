@@ -36,7 +36,7 @@ impl DeviceRecord {
         });
         let engines = repeated.map_or(1, |before| before.engines.saturating_add(1));
 
-        let mut limits = before.map(|before| before.limits).unwrap_or_default();
+        let mut limits = before.map_or_default(|before| before.limits);
         if let Some(launch) = failure.long_launch() {
             limits.tighten(launch);
         }

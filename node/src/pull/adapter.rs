@@ -60,7 +60,7 @@ impl Puller {
         check_name(&self.models, name)?;
         check_volume(&self.models)?;
         let listing = hub.listing(source)?;
-        let root = source.folder.as_ref().map(|folder| format!("{folder}/")).unwrap_or_default();
+        let root = source.folder.as_ref().map_or_default(|folder| format!("{folder}/"));
         let entry = |file: &str| listing.entry(&format!("{root}{file}"));
         let refused = |problem: String| PullError::Damaged { file: source.repository.to_string(), problem };
         if entry(adapter::CONFIG_FILE).is_none()

@@ -136,7 +136,7 @@ impl Agent {
         let Some(fallback) = fallback else {
             return send(first);
         };
-        let server = uri.authority().map(ToString::to_string).unwrap_or_default();
+        let server = uri.authority().map_or_default(ToString::to_string);
         if self.detoured.lock().contains(&server) {
             return send(Some(fallback)).inspect_err(|_| _ = self.detoured.lock().remove(&server));
         }

@@ -66,7 +66,7 @@ impl Proxies {
             https: named(["HTTPS_PROXY", "https_proxy"]),
             http: named(["HTTP_PROXY", "http_proxy"]),
             all: named(["ALL_PROXY", "all_proxy"]),
-            no_proxy: no_proxy.map(|(_, value)| value).unwrap_or_default(),
+            no_proxy: no_proxy.map_or_default(|(_, value)| value),
             invalid,
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The longest wait that a server may ask for; the hub's rate limits have windows of five minutes.
 const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(300);
 /// Longest sum of waits without progress.
-const MAX_TOTAL_DELAY: Duration = Duration::from_secs(1200);
+const MAX_TOTAL_DELAY: Duration = Duration::from_mins(20);
 
 /// Exponential backoff. It starts anew whenever a file grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -104,7 +104,7 @@ impl HubSource {
         // The hub's page names the file that it shows in its query.
         let mut shown = url::form_urlencoded::parse(query.as_bytes());
         let shown = shown.find(|(key, _)| key == "show_file_info");
-        let shown = shown.map(|(_, file)| file).unwrap_or_default();
+        let shown = shown.map_or_default(|(_, file)| file);
         let folder = Some(folder).filter(|folder| !folder.is_empty());
         if is_gguf(&path) {
             source.gguf = Some(GgufChoice::Path(path));

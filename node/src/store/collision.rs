@@ -31,7 +31,7 @@ pub(crate) fn exists_as_spelt(path: &Path) -> bool {
 
 /// Whether the disk finds a path only because it ignores letter case.
 pub(crate) fn opens_other_spelling(path: &Path) -> bool {
-    let entries = || path.parent().map(entry_names).unwrap_or_default();
+    let entries = || path.parent().map_or_default(entry_names);
     path.symlink_metadata().is_ok() && other_spelling(&entries(), &file_name(path)).is_some()
 }
 

@@ -12,9 +12,9 @@ use super::record::{RECORD, recorded, set_history};
 use crate::files;
 
 /// Time after which the copy of an update that was never completed is deleted.
-const COPY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const COPY_LIFETIME: Duration = Duration::from_hours(24);
 /// The same for a pull, which may wait for a machine to return to its cluster.
-const PULL_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+const PULL_LIFETIME: Duration = Duration::from_hours(168);
 
 pub fn next_folder(models: &Path, name: &ModelName) -> PathBuf {
     models.join(name.next_version().as_folder())

@@ -46,7 +46,7 @@ impl DeviceFailures {
     }
 
     pub(super) fn launch_limits(&self) -> LaunchLimits {
-        self.record.as_ref().map(|record| record.limits.clone()).unwrap_or_default()
+        self.record.as_ref().map_or_default(|record| record.limits.clone())
     }
 
     pub(super) fn gpu_limits(&self) -> GpuLimits {

@@ -67,7 +67,7 @@ impl Kills {
     }
 
     pub(super) fn on_engine_start(&mut self, pid: Option<u32>) {
-        self.tally = pid.map(KillTally::of).unwrap_or_default();
+        self.tally = pid.map_or_default(KillTally::of);
     }
 
     /// Kills counted while the engine lives were of other processes.

@@ -8,7 +8,7 @@ use serde_json::Value;
 use ureq::{Agent, Body, BodyReader};
 
 /// Bound of one request: a real engine on a slow or loaded machine takes minutes.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// The body of a running response. Dropping it cancels the request.
 pub type StreamBody = BufReader<BodyReader<'static>>;

@@ -277,7 +277,7 @@ impl Router {
     }
 
     fn role(&self, node: NodeId) -> MachineRole {
-        self.machines.get(&node).map(|(role, _)| *role).unwrap_or_default()
+        self.machines.get(&node).map_or_default(|(role, _)| *role)
     }
 
     /// Sorts by mean latency (interactive: to the first token, else per token; no samples: 0), after a random machine

@@ -45,7 +45,7 @@ Description: {SUMMARY}
 pub(super) fn formula(url: &str, sha256: &str) -> String {
     // Only the address of a release names the project's page.
     let repository = url.split_once("/releases/download/");
-    let homepage = repository.map(|(page, _)| format!("\n  homepage \"{page}\"")).unwrap_or_default();
+    let homepage = repository.map_or_default(|(page, _)| format!("\n  homepage \"{page}\""));
     format!(
         r##"class Pomona < Formula
   desc "{SUMMARY}"{homepage}

@@ -42,7 +42,7 @@ impl Link {
     fn bindings_line(&self) -> String {
         let line =
             |folder: &PathBuf| format!("rustc-env = {{ OUT_DIR = {} }}\n", json!(folder.to_string_lossy()));
-        self.bindings.as_ref().map(line).unwrap_or_default()
+        self.bindings.as_ref().map_or_default(line)
     }
 }
 

@@ -129,7 +129,7 @@ mod tests {
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
 
             let command = command_of(&root, line.trim_start_matches("pomona "));
-            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let help = command.get_after_help().map_or_default(ToString::to_string);
             assert!(help.contains(line), "{line}");
         }
     }

@@ -17,7 +17,7 @@ use crate::terminal::progress::Progress;
 /// Longest silence of a call that the cluster answers from its state.
 const QUERY_SILENCE: Duration = Duration::from_secs(30);
 /// The same while it validates a file, or copies it between machines.
-const TRANSFER_SILENCE: Duration = Duration::from_secs(15 * 60);
+const TRANSFER_SILENCE: Duration = Duration::from_mins(15);
 /// Outlasts the election of a leader.
 const SHORT_OUTAGE: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

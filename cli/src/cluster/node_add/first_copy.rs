@@ -22,7 +22,7 @@ use crate::terminal::{format, tables};
 /// Models to try, since each one that does not fit costs a wait.
 const MAX_ATTEMPTS: usize = 3;
 /// The copy continues in the cluster after this.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const WAIT_TIMEOUT: Duration = Duration::from_hours(6);
 
 /// Returns the model that answers there, or `None` if the cluster has none for this node.
 pub(super) fn bring(config: &Config, node: &NodeStatus) -> anyhow::Result<Option<ModelName>> {

@@ -21,7 +21,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that the copy may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// An update drains the machine, starts the new version, and may have to go back.
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(1800);
+const UPDATE_TIMEOUT: Duration = Duration::from_mins(30);
 
 pub(super) struct Remote {
     ssh: Ssh,

@@ -73,7 +73,7 @@ pub(super) fn settings(content: &str) -> Settings {
             let file = words.into_iter().skip_while(|word| word != "--config").nth(1);
             settings.file = file.map(PathBuf::from);
         }
-        for assignment in line.strip_prefix("Environment=").map(unquoted).unwrap_or_default() {
+        for assignment in line.strip_prefix("Environment=").map_or_default(unquoted) {
             if let Some((name, value)) = assignment.split_once('=') {
                 settings.variables.insert(name.to_owned(), value.to_owned());
             }

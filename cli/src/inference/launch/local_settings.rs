@@ -20,7 +20,7 @@ use crate::terminal::tables;
 /// OpenCode takes a few seconds, and far longer if it installs a user's plugins first.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each start writes its files anew, so no running agent is likely to need an older one.
-const KEPT_FILE_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
+const KEPT_FILE_AGE: Duration = Duration::from_hours(720);
 
 pub(super) fn prepare_codex(
     config: &Config,
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn only_files_that_no_start_has_written_for_a_month_are_removed() {
         let (folder, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
-        let day = Duration::from_secs(24 * 3600);
+        let day = Duration::from_hours(24);
         let files = [now - 31 * day, now - 29 * day, now + day].map(|modified| {
             let file = tempfile::NamedTempFile::new_in(&folder).unwrap();
             file.as_file().set_modified(modified).unwrap();

@@ -59,7 +59,7 @@ impl<'a> TrialLease<'a> {
     }
 
     fn send(&self, stage: TrialStage) -> anyhow::Result<Option<TrialView>> {
-        let laptops = self.with_laptops.map(|with| with.to_string()).unwrap_or_default();
+        let laptops = self.with_laptops.map_or_default(|with| with.to_string());
         let trial = Trial { run: self.run, stage };
         let request = TrialRequest { trial, nodes: self.nodes.clone(), has_begun: self.has_begun };
         admin::call(self.config, &RENEW_TRIAL, [&self.model, &laptops], &request)

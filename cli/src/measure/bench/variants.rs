@@ -18,7 +18,7 @@ use crate::terminal::tables;
 
 pub(super) const HEADER: [&str; 4] = ["VARIANT", "IN USE", "TIMED IN", "RESULT"];
 /// Covers a load, and the longest trial's 6,000 tokens at 10 a second.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(1200);
+const TRIAL_TIMEOUT: Duration = Duration::from_mins(20);
 
 /// The engine's command that runs the trials.
 pub(super) struct Trials(Command);

@@ -307,7 +307,7 @@ impl Caller {
 
     /// Kinds of machine that may answer.
     pub(crate) fn reach(&self) -> Pools {
-        self.terms().map(KeyTerms::reach).unwrap_or_default()
+        self.terms().map_or_default(KeyTerms::reach)
     }
 
     pub(crate) fn terms(&self) -> Option<&KeyTerms> {

@@ -218,7 +218,7 @@ impl AnswerStream {
             (_, false) => event.as_str(),
         };
 
-        let progress = self.progress.take().map(progress_line).unwrap_or_default();
+        let progress = self.progress.take().map_or_default(progress_line);
         format!("{}{progress}{rest}", self.answers.running.keep_alive())
     }
 }

@@ -341,7 +341,7 @@ impl Start<'_> {
                 is_first_turn: prompt.is_first_turn,
                 has_long_question: prompt.has_long_question,
                 loop_guard: !self.prepared.request.ignore_eos,
-                excluded: self.caller.line().map(|line| line.excluded()).unwrap_or_default(),
+                excluded: self.caller.line().map_or_default(|line| line.excluded()),
                 only_nodes: self.only_nodes.to_vec(),
                 origin: self.origin,
                 ingress: self.own_node.filter(|_| self.origin.is_none() && !self.caller.is_line()),

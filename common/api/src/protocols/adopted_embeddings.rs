@@ -39,7 +39,7 @@ pub(crate) struct EmbeddingsFormat;
 
 impl Format for EmbeddingsFormat {
     fn whole(&self, answers: &Answers, choices: &[WholeAnswer]) -> Value {
-        let said = choices.first().map(WholeAnswer::text).unwrap_or_default();
+        let said = choices.first().map_or_default(WholeAnswer::text);
         let mut body: Value = serde_json::from_str(&said).unwrap_or_default();
         body["model"] = answers.running.model.name.as_str().into();
         body

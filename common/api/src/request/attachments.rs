@@ -101,7 +101,7 @@ pub(crate) fn beside_content(message: &Map<String, Value>) -> Option<(String, Op
 
 /// Stands in for what no model here reads. `what` has its article.
 pub(crate) fn note(what: &str, name: Option<&str>) -> String {
-    let name = name.map(|name| format!(" ({})", shown(name))).unwrap_or_default();
+    let name = name.map_or_default(|name| format!(" ({})", shown(name)));
     format!("[{what}{name}, which this model cannot read]")
 }
 

@@ -18,7 +18,7 @@ use crate::public_key::key_print;
 use crate::tls::provider;
 
 /// The year 10000, after every date of X.509.
-const END_OF_TIME: Duration = Duration::from_secs(253_402_300_800);
+const END_OF_TIME: Duration = Duration::from_hours(70389528);
 /// First byte of a certificate or a key in DER.
 const DER_SEQUENCE: u8 = 0x30;
 
@@ -63,7 +63,7 @@ impl Certificates {
     /// The DNS names of the certificate.
     pub fn hosts(&self) -> Vec<String> {
         let hosts = |leaf: webpki::EndEntityCert<'_>| leaf.valid_dns_names().map(str::to_owned).collect();
-        self.leaf().map(hosts).unwrap_or_default()
+        self.leaf().map_or_default(hosts)
     }
 
     /// The end of its validity, in seconds since 1970.

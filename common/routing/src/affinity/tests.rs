@@ -155,7 +155,7 @@ fn the_oldest_hashes_are_evicted_at_the_limit() {
     assert_eq!(affinity.warm(&shared, SECOND * prompts).len(), MAX_NODES_PER_HASH);
 }
 
-const NIGHT: Duration = Duration::from_secs(12 * 3600);
+const NIGHT: Duration = Duration::from_hours(12);
 
 /// A turn of an agent whose system prompt has 12,800 tokens.
 fn agent_turn(conversation: u32, tokens: u32) -> Request {

@@ -203,7 +203,7 @@ impl Scene {
     }
 
     fn restriction(&self) -> String {
-        self.cluster().restriction(&self.request).map(detail).unwrap_or_default()
+        self.cluster().restriction(&self.request).map_or_default(detail)
     }
 }
 

@@ -242,7 +242,7 @@ impl NodeInventory {
     /// Adds the reported capacity. Cached prefixes count as available memory, because a load evicts them.
     pub fn apply_capacity(&mut self, capacity: &NodeCapacity) {
         self.has_cached_kv = capacity.evictable() > 0;
-        self.contexts = capacity.engine.as_ref().map(|engine| engine.contexts.clone()).unwrap_or_default();
+        self.contexts = capacity.engine.as_ref().map_or_default(|engine| engine.contexts.clone());
         let Some(total) = self.memory_total.filter(|_| !self.lacks_engine) else {
             return;
         };

@@ -50,7 +50,7 @@ impl ClusterState {
 
     /// The kinds of machine that a job's lines may use.
     pub fn job_pools(&self, owner: BatchOwner) -> Pools {
-        self.job_terms(owner).map(KeyTerms::reach).unwrap_or_default()
+        self.job_terms(owner).map_or_default(KeyTerms::reach)
     }
 
     /// The owner of what a caller creates now. Both endpoints of one machine give the same one.

@@ -82,7 +82,7 @@ pub(in crate::admin) fn waiting_stage(
     model: &ModelName,
 ) -> Option<Stage> {
     let reason = fetch_orders::absence(state, &admin.backend.sessions, node, model)?;
-    let snapshot = admin.backend.sessions.get(node).map(|node| node.snapshot()).unwrap_or_default();
+    let snapshot = admin.backend.sessions.get(node).map_or_default(|node| node.snapshot());
     // The hub sends without any holder.
     let is_moving =
         snapshot.facts.copy_source == Some(CopySource::Hub) && snapshot.progress_of(model).is_some();

@@ -60,6 +60,6 @@ async fn used_keys(admin: &AdminCaller, uses: &KeyUses, now_s: u64) -> BTreeSet<
     };
 
     let outcome = timeout(LEDGER_TIMEOUT, reading).await;
-    let read_before = || uses.try_lock().map(|index| index.used_since(since_s)).unwrap_or_default();
+    let read_before = || uses.try_lock().map_or_default(|index| index.used_since(since_s));
     outcome.ok().and_then(Result::ok).unwrap_or_else(read_before)
 }

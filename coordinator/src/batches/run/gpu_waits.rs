@@ -11,7 +11,7 @@ use super::queue::Line;
 /// Short, because another machine may come, or a restart may lift the limit.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A probe whose prompt fits, and whose answer meets the limit, takes an engine's time at every attempt.
-const PAUSE_AFTER_RUN: Duration = Duration::from_secs(5 * 60);
+const PAUSE_AFTER_RUN: Duration = Duration::from_mins(5);
 
 /// By the index of a model among those of the job.
 #[derive(Debug, Default)]

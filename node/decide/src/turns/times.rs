@@ -15,7 +15,7 @@ const MAX_TURN: Duration = Duration::from_secs(180);
 /// No person waits while two jobs take turns, so their loads take at most an eleventh of the time.
 const JOB_TURN_PER_LOAD: u32 = 10;
 /// Half of batch's default progress timeout.
-const MAX_JOB_TURN: Duration = Duration::from_secs(1800);
+const MAX_JOB_TURN: Duration = Duration::from_mins(30);
 /// A pause of half the load's time ends a turn early. Shorter ones are an agent's tool calls.
 const LOAD_PER_PAUSE: u32 = 2;
 pub(super) const MIN_PAUSE: Duration = Duration::from_millis(500);

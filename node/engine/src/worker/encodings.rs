@@ -24,7 +24,7 @@ use crate::worker::sequences::Sequences;
 
 /// The inputs of a sequence that have no vector yet, with their places in its prompt.
 fn pending_inputs(sequence: &Sequence) -> &[(EncoderInput, Range<u32>)] {
-    sequence.encoded.as_ref().map(Encoded::pending).unwrap_or_default()
+    sequence.encoded.as_ref().map_or_default(Encoded::pending)
 }
 
 fn encoded_mut(sequences: &mut Sequences, id: SequenceId) -> Option<&mut Encoded> {

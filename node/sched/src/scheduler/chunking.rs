@@ -51,7 +51,7 @@ impl Scheduler {
     }
 
     pub(super) fn prefill_cost(&self, model: &ModelName) -> PrefillCost {
-        self.chunks.get(model).map(|chunks| chunks.cost).unwrap_or_default()
+        self.chunks.get(model).map_or_default(|chunks| chunks.cost)
     }
 
     /// Records how long one layer of a step took. Later chunks are sized from this measurement.

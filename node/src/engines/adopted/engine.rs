@@ -279,7 +279,7 @@ impl Adapter {
         loop {
             let running: Vec<_> = self.running.values().map(|one| TakenSlot::of(&one.job)).collect();
             let servers = &self.servers;
-            let slots = |model: &ModelName| servers.get(model).map(Server::slots).unwrap_or_default();
+            let slots = |model: &ModelName| servers.get(model).map_or_default(Server::slots);
             let knobs = self.knobs.entered(self.pace, self.is_short);
             let Some((sequence, job)) = self.queue.next(&knobs, &running, slots) else {
                 return;

@@ -21,7 +21,7 @@ pub(super) struct Selection<'a> {
 
 /// Takes safetensors, unless there are none or the source names GGUF files.
 pub(super) fn select<'a>(all: &[&'a str], source: &HubSource) -> Result<Selection<'a>, String> {
-    let root = source.folder.as_ref().map(|folder| format!("{folder}/")).unwrap_or_default();
+    let root = source.folder.as_ref().map_or_default(|folder| format!("{folder}/"));
     let paths: Vec<&str> = all.iter().filter_map(|path| path.strip_prefix(&root)).collect();
     let has_safetensors = paths.iter().any(|path| is_safetensors(path));
     let is_only_gguf = !has_safetensors && paths.iter().any(|path| is_gguf(path));

@@ -20,7 +20,7 @@ use super::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 const GIB: u64 = 1 << 30;
 const PAYLOAD_BYTES: usize = 1000;
 const FILE_BYTES: u64 = (PAYLOAD_BYTES + TRAILER_BYTES) as u64;

@@ -11,7 +11,7 @@ use pomona_node_decide::dormancy::{ModelClocks, has_room_to_wake};
 use super::Node;
 
 /// The default of `node.free_after_minutes`.
-const FREE_AFTER: Duration = Duration::from_secs(30 * 60);
+const FREE_AFTER: Duration = Duration::from_mins(30);
 
 #[derive(Default)]
 pub(super) struct Dormancy {

@@ -14,7 +14,7 @@ const SLOW_PREFILL_FACTOR: f64 = 1.4;
 const WARM_SLACK: u32 = 2;
 /// The fastest of so many recent prompts of at least so many tokens counts.
 const SAMPLES: usize = 4;
-const SAMPLE_TTL: Duration = Duration::from_secs(4 * 3600);
+const SAMPLE_TTL: Duration = Duration::from_hours(4);
 const LONG_PROMPT_TOKENS: u32 = 512;
 
 #[derive(Debug, Default)]

@@ -105,8 +105,7 @@ impl<B: Backend> Viewer<B> {
         let output_limits: BTreeMap<_, _> =
             contexts.iter().map(|(model, context)| (*model, agent_output_tokens(*context))).collect();
         // Machines' names are as private here as in metrics.
-        let reports =
-            backend.access().may_see_metrics(caller).map(|()| backend.reports()).unwrap_or_default();
+        let reports = backend.access().may_see_metrics(caller).map_or_default(|()| backend.reports());
         let names: BTreeMap<_, _> =
             reports.into_iter().map(|node| (node.node.to_string(), node.name)).collect();
         let is_operator = self.operator.is_some();

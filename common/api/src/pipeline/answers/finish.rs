@@ -36,7 +36,7 @@ impl Answers {
             (AtEndToken::Ends, FinishReason::Stop | FinishReason::Cancelled) => Ending::Stop,
         };
 
-        let rest = choice.text.as_ref().map(AnswerText::finish).unwrap_or_default();
+        let rest = choice.text.as_ref().map_or_default(AnswerText::finish);
         let first = after_first(&mut choice.first_of_prompt, std::iter::empty());
         self.tell(index, Vec::new(), first);
         self.note_filled_context(index, reason);

@@ -27,7 +27,7 @@ struct Images {
 
 /// Leaves out old images until the body has at most `most` bytes. Returns false, and changes nothing, if that fails.
 pub(crate) fn leave_out(body: &mut Vec<u8>, most: usize) -> bool {
-    let images = std::str::from_utf8(body).map(find).unwrap_or_default();
+    let images = std::str::from_utf8(body).map_or_default(find);
     let Some(count) = count_to_leave_out(&images, body.len().saturating_sub(most), most / 2) else {
         return false;
     };

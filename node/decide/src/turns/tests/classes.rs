@@ -17,7 +17,7 @@ fn parked(class: Class) -> Activity {
 fn keeps_a(turns: &mut Turns, now_s: u64, activities: &[(&str, Activity)]) -> bool {
     turns.advance(secs(now_s), |model| {
         let found = activities.iter().find(|(name, _)| *name == model.as_str());
-        found.map(|(_, activity)| *activity).unwrap_or_default()
+        found.map_or_default(|(_, activity)| *activity)
     });
     turns.current().contains(&name("a"))
 }

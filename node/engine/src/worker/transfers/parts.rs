@@ -31,7 +31,7 @@ impl Parts<'_> {
         scope: CacheScope,
     ) -> Option<Chain> {
         // KV from a fast path that was found wrong since must not be read.
-        let wrong = self.tuner.tuning(model).map(Tuning::wrong_defaults).unwrap_or_default();
+        let wrong = self.tuner.tuning(model).map_or_default(Tuning::wrong_defaults);
         self.disk.chain(weights, layout, scope, &wrong)
     }
 

@@ -13,7 +13,7 @@ const MAX_BYTES: u64 = 256 << 20;
 /// Divisor of a small KV budget that bounds them.
 const BUDGET_DIVISOR: u64 = 8;
 /// Time after the last request with an image at which its features are freed.
-const LIFETIME: Duration = Duration::from_secs(30 * 60);
+const LIFETIME: Duration = Duration::from_mins(30);
 
 /// Images that running sequences are about to prefill.
 pub(super) type Held<'a> = BTreeSet<&'a ImageKey>;
