@@ -8,7 +8,7 @@ use crate::{Access, Endpoint, Route};
 
 /// Copies the databases to `coordinator/copy` in the state folder. The caller deletes that folder.
 pub const COPY: Endpoint<(), DatabaseCopies> =
-    Endpoint::post("/admin/v1/backup", Access::Local).timeout(Duration::from_secs(600));
+    Endpoint::post("/admin/v1/backup", Access::Local).timeout(Duration::from_mins(10));
 
 pub(crate) const ROUTES: &[Route] = &[COPY.route];
 

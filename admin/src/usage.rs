@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::{Access, Endpoint, Route};
 
 /// Covers fetching records from all machines, and reading a full ledger.
-const SUMMARY_TIMEOUT: Duration = Duration::from_secs(600);
+const SUMMARY_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The current month by key and by sender, from the ledger as it is.
 pub const CURRENT: Endpoint<(), CurrentUsage> =

@@ -158,6 +158,7 @@ fn default(key: &str) -> Result<Option<Json>, EditError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeMap;
 
     use super::*;
@@ -227,6 +228,6 @@ mod tests {
         }
         assert_eq!(unset("", "zzz"), Err(EditError::Unknown("zzz".into())));
         assert_eq!(unset("zzz = 1\n", "zzz").unwrap(), "");
-        assert!(matches!(set("[", "node.name", "a"), Err(EditError::Syntax(_))));
+        assert_matches!(set("[", "node.name", "a"), Err(EditError::Syntax(_)));
     }
 }

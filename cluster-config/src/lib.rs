@@ -186,7 +186,7 @@ impl Config {
             problems.push(format!("http.coordinator and http.node are both {}", config.node_http));
         }
         if config.probe_interval < Duration::from_millis(100)
-            || config.probe_interval > Duration::from_secs(60)
+            || config.probe_interval > Duration::from_mins(1)
         {
             problems.push("probe.interval_ms: must be 100 to 60000".to_owned());
         }

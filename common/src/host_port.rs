@@ -93,7 +93,7 @@ fn split(text: &str) -> Result<(String, Option<&str>), &'static str> {
 }
 
 fn check_name(name: &str) -> Result<(), &'static str> {
-    let name = name.strip_suffix('.').unwrap_or(name);
+    let name = name.trim_suffix('.');
     if name.is_empty() {
         return Err("the host is missing");
     }

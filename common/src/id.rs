@@ -178,7 +178,7 @@ impl FromStr for ModelName {
 
     fn from_str(text: &str) -> Result<Self, IdError> {
         let refused = || IdError::NotAName(text.chars().take(160).collect());
-        let own = text.strip_suffix(NEXT_VERSION_SUFFIX).unwrap_or(text);
+        let own = text.trim_suffix(NEXT_VERSION_SUFFIX);
         if text.is_empty() || own.len() > limits::MODEL_NAME_CHARS {
             return Err(refused());
         }

@@ -9,7 +9,7 @@ pub const BODY_WITH_IMAGES_BYTES: usize = 128 * 1024 * 1024;
 /// Memory of a process for bodies that arrive or are parsed, and for large requests until they are answered.
 pub const BODIES_MEMORY_BYTES: usize = 1280 * 1024 * 1024;
 /// A body waits this long for that memory.
-pub const BODY_MEMORY_WAIT: Duration = Duration::from_secs(60);
+pub const BODY_MEMORY_WAIT: Duration = Duration::from_mins(1);
 /// Text of one prompt, without images: eight bytes for each of a million tokens.
 pub const PROMPT_TEXT_BYTES: usize = 8 * 1024 * 1024;
 /// Pixels of one image, by its header: more than a phone's 48 megapixels. Decoded, they take 192 to 512 MB.
@@ -56,7 +56,7 @@ pub const BATCH_PARTS_IN_FLIGHT: usize = 16;
 /// The same for other classes, whose parts run on the caller's machine first and have to leave it slots.
 pub const PARTS_IN_FLIGHT: usize = 4;
 /// A part that meets a full queue is sent again until no part of its list has finished for this long.
-pub const PART_RETRY_WAIT: Duration = Duration::from_secs(120);
+pub const PART_RETRY_WAIT: Duration = Duration::from_mins(2);
 /// Inputs of one [`Encoding`](crate::Encoding); longer lists are sent in parts. Their vectors fit one frame.
 pub const ENCODING_INPUTS: usize = 96;
 /// Values of one embedding: twice those of Qwen3-Embedding 8B.
@@ -114,21 +114,21 @@ pub const TLS_HANDSHAKES: usize = 1024;
 /// A file of certificates or of a key; real chains have a few KiB.
 pub const TLS_FILE_BYTES: u64 = 1 << 20;
 /// A client sends its body within this time, and some more for each MiB.
-pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(60);
+pub const BODY_READ_TIMEOUT: Duration = Duration::from_mins(1);
 /// A client takes some of a response within this time, else its connection is closed.
 pub const IDLE_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for files and results of batch jobs: clients process lines while they download.
-pub const TRANSFER_WRITE_TIMEOUT: Duration = Duration::from_secs(600);
+pub const TRANSFER_WRITE_TIMEOUT: Duration = Duration::from_mins(10);
 /// An upload of a batch job's lines sends some bytes within this time. It has no limit as a whole.
-pub const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Uploads and downloads of batch jobs through one node at once. Stalled ones leave tokens half of the session's window.
 pub const NODE_TRANSFERS: usize = (QUIC_CONNECTION_WINDOW / QUIC_STREAM_WINDOW / 2) as usize;
 /// Longest wait of an interactive or background request that makes no progress, as in a queue. It is also the default
 /// of `timeouts.progress_s`. The total time of an answer has no limit.
-pub const MAX_WAIT: Duration = Duration::from_secs(600);
+pub const MAX_WAIT: Duration = Duration::from_mins(10);
 /// The same for batch requests, which queue last and pause when their machine is needed. A limit of ten minutes wasted
 /// repeated prefills (`cargo xtask sim day`: half of all work at 70 % load).
-pub const BATCH_MAX_WAIT: Duration = Duration::from_secs(3600);
+pub const BATCH_MAX_WAIT: Duration = Duration::from_hours(1);
 
 /// An SSE comment goes out when nothing else did for this long.
 pub const SSE_KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -143,7 +143,7 @@ pub const OPEN_FILES: u64 = 2 * HTTP_CONNECTIONS as u64 + 1024;
 pub const QUEUE: QueueBound = QueueBound { capacity: 256, wait: Duration::from_secs(30) };
 /// Time after its last request for which a model counts as in use, and so gives way to no less urgent work. It outlasts
 /// most of an agent's tool calls and a person's pauses in typing.
-pub const MODEL_IN_USE: Duration = Duration::from_secs(120);
+pub const MODEL_IN_USE: Duration = Duration::from_mins(2);
 /// Events buffered for one stream before its sequence is cancelled: at one token an event this
 /// is several times the 256 KiB a client may lag behind.
 pub const STREAM_EVENTS: usize = 4096;
@@ -193,7 +193,7 @@ pub const TOKEN_USES: u32 = 100;
 /// Nodes ever revoked; beyond it no node can join.
 pub const REVOKED_NODES: usize = 16_384;
 /// A join token is good for this long, unless its maker says otherwise.
-pub const TOKEN_LIFE: Duration = Duration::from_secs(600);
+pub const TOKEN_LIFE: Duration = Duration::from_mins(10);
 /// The longest life a join token may be given.
 pub const TOKEN_LIFE_MAX: Duration = Duration::from_hours(24);
 /// Coordinators of a cluster: more make writes slower and nothing safer.
@@ -238,7 +238,7 @@ pub const KV_TRANSFERS: usize = 8;
 /// Sequences of a node that may still fetch KV, each with an open socket; also its unused permits.
 pub const KV_PENDING_TRANSFERS: usize = 64;
 /// Longest silence of a source of KV: far more than a step of its engine.
-pub const KV_TRANSFER_STALL: Duration = Duration::from_secs(60);
+pub const KV_TRANSFER_STALL: Duration = Duration::from_mins(1);
 /// Longest transfer of KV: 7 GB at 4 MB/s.
 pub const KV_TRANSFER_TIME: Duration = Duration::from_mins(30);
 /// Shortest context whose KV follows it to another node. A Mac prefills a shorter one within a few seconds.
@@ -313,7 +313,7 @@ pub const BLOB_CHUNK_BYTES: usize = 256 * 1024;
 /// and the rest stays free for tokens and Raft.
 pub const BLOB_TRANSFERS: usize = 2;
 /// Longest wait for the turn of a transfer: the largest upload takes this long at 3.5 Mbit/s.
-pub const BLOB_TRANSFER_WAIT: Duration = Duration::from_secs(600);
+pub const BLOB_TRANSFER_WAIT: Duration = Duration::from_mins(10);
 /// Time for one chunk of a blob, or for a holder to sync or verify a whole one.
 pub const BLOB_PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// A holder's list of blobs: over ten times as many as the state can name.
@@ -321,9 +321,9 @@ pub const BLOB_LIST_BYTES: usize = 16 * 1024 * 1024;
 /// Time for which a blob is kept after a proposal that did not name it at once: Raft may still apply it.
 pub const BLOB_PIN_LINGER: Duration = Duration::from_secs(30);
 /// Age below which no blob is deleted while a coordinator does not answer: it may be about to propose the blob.
-pub const BLOB_GRACE: Duration = Duration::from_secs(600);
+pub const BLOB_GRACE: Duration = Duration::from_mins(10);
 /// Absence of a holder after which its blobs are copied again: longer than a restart or an update.
-pub const BLOB_HOLDER_ABSENCE: Duration = Duration::from_secs(600);
+pub const BLOB_HOLDER_ABSENCE: Duration = Duration::from_mins(10);
 /// Batch jobs that send lines at a time; further ones wait. Each has an index of up to 2 MB in memory.
 pub const ACTIVE_JOBS: usize = 32;
 pub const ACTIVE_JOBS_OF_OWNER: usize = 8;

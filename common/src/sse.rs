@@ -3,7 +3,7 @@
 /// Returns the value of a `data` line. Enough for Pomona's own streams, whose events have one such line.
 pub fn data(line: &str) -> Option<&str> {
     let value = line.strip_prefix("data:")?;
-    Some(value.strip_prefix(' ').unwrap_or(value))
+    Some(value.trim_prefix(' '))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

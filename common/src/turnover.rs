@@ -7,7 +7,7 @@ const EWMA_DIVISOR: u32 = 8;
 /// Estimate before any interval is known.
 const DEFAULT_ESTIMATE: Duration = Duration::from_secs(5);
 /// Longest estimate: a queue stalled for an hour may resume at once.
-const MAX_ESTIMATE: Duration = Duration::from_secs(300);
+const MAX_ESTIMATE: Duration = Duration::from_mins(5);
 
 /// Throughput of one queue. Times count from an origin of the caller's choice.
 #[derive(Debug, Clone, Default)]

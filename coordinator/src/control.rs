@@ -35,7 +35,7 @@ use crate::nodes::unpublished::remember_marks;
 /// Time limit for a node's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which nodes' certificates are checked.
-const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// Time in which calls may end after this coordinator's removal, such as the command that has removed it.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 

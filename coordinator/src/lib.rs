@@ -67,7 +67,7 @@ use transfers::weights::WeightsRelay;
 /// Time limit for the election in a cluster of one, which takes one election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between warnings that a restored coordinator still waits for the others.
-const RESTORE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const RESTORE_WARNING_INTERVAL: Duration = Duration::from_mins(1);
 /// Pause after the disk has refused the end of a catch-up.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(5);
 

@@ -542,6 +542,8 @@ fn without_secrets(url: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -570,7 +572,7 @@ mod tests {
             fs::write(staging.path.join("tokenizer.json"), tokenizer).unwrap();
             puller.settle((&name, &HubOrigin::default()), staging, Some(&cancel), &mut |_| cancel.cancel())
         });
-        assert!(matches!(outcome, Err(PullError::Cancelled)), "{outcome:?}");
+        assert_matches!(outcome, Err(PullError::Cancelled));
         assert_eq!(fs::read_dir(models.path()).unwrap().count(), 0);
     }
 }

@@ -43,7 +43,7 @@ use crate::weights::fetcher::Fetcher;
 use crate::weights::pusher::WeightsPusher;
 
 /// Interval between checks whether the certificate is due for renewal.
-const RENEWAL_POLL_INTERVAL: Duration = Duration::from_secs(60);
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// Interval between checks of the free disk space, and the smallest change that is reported.
 const DISK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_DISK_CHANGE_BYTES: u64 = 256 * 1024 * 1024;

@@ -562,7 +562,7 @@ mod tests {
         store.promote(&name);
         let began = std::time::Instant::now();
         while next.exists() || is_being_promoted(models, &name) {
-            assert!(began.elapsed() < Duration::from_secs(120), "no promotion");
+            assert!(began.elapsed() < Duration::from_mins(2), "no promotion");
             std::thread::yield_now();
         }
         assert_eq!(**store.models().borrow(), [new]);
@@ -577,7 +577,7 @@ mod tests {
         let copied = rescan(models, &Versions::new()).remove(&name).unwrap().next.unwrap();
         let pulled = ModelVersion { replaces: vec![copied.record.digests.clone()], ..copied.clone() };
 
-        let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+        let (now, hour) = (SystemTime::now(), Duration::from_hours(1));
         for (case, version, written, has_expired) in [
             ("a copy of 23 hours", &copied, now - 23 * hour, false),
             ("a copy of 25 hours", &copied, now - 25 * hour, true),

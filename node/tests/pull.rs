@@ -12,6 +12,7 @@ mod towers;
 mod weights;
 mod wheels;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -326,7 +327,7 @@ fn model_exceeding_disk_space_is_rejected_before_download() {
     site.hub.intercept(move |request| {
         request.path.contains("/revision/").then(|| response("200 OK", "", summary.as_bytes()))
     });
-    assert!(matches!(site.pull(""), Err(PullError::NoDisk { need, free }) if need > 1 << 60 && free > 0));
+    assert_matches!(site.pull(""), Err(PullError::NoDisk { need, free }) if need > 1 << 60 && free > 0);
     assert!(!site.hub.take_downloads().iter().any(is_for_weights));
     assert_eq!(site.folders(), 0);
 }
@@ -416,8 +417,8 @@ fn partial_downloads_are_listed_resumed_and_removed() {
     }
     let running = fs::File::open(models.join("mlx-community--tiny.partial")).unwrap();
     running.lock().unwrap();
-    assert!(matches!(site.pull(""), Err(PullError::UnderWay(_))));
-    assert!(matches!(remove_partial_downloads(&models, &name), Err(PullError::UnderWay(_))));
+    assert_matches!(site.pull(""), Err(PullError::UnderWay(_)));
+    assert_matches!(remove_partial_downloads(&models, &name), Err(PullError::UnderWay(_)));
     assert_eq!(site.folders(), 4);
     drop(running);
     assert!(remove_partial_downloads(&models, &name).unwrap().is_some());

@@ -2,6 +2,7 @@
 
 mod site;
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -103,20 +104,17 @@ async fn unauthorised_peers_and_mismatched_content_are_rejected() {
     let mut other = record.clone();
     other.digests.weights = "0".repeat(64);
     let refused = get(&cluster, &to, &other, &[&from]).await;
-    assert!(matches!(refused, Err(FetchError::OtherContents(name)) if name == MODEL));
+    assert_matches!(refused, Err(FetchError::OtherContents(name)) if name == MODEL);
     assert!(to.records().is_empty() && to.leftovers().is_empty());
     // A revoked node still has a certificate for a while, but gets nothing with it.
     from.members.send_replace(Arc::new([from.id].into()));
     let refused = get(&cluster, &to, &record, &[&from]).await;
-    assert!(matches!(&refused, Err(FetchError::NoSource(..))), "{refused:?}");
+    assert_matches!(&refused, Err(FetchError::NoSource(..)));
     // A node of another cluster does not even get in.
     let stranger = Cluster::new();
     from.members.send_replace(Arc::new([from.id, to.id].into()));
     let refused = get(&stranger, &to, &record, &[&from]).await;
-    assert!(
-        matches!(&refused, Err(FetchError::NoSource(_, why)) if why.reason.contains("reach")),
-        "{refused:?}"
-    );
+    assert_matches!(&refused, Err(FetchError::NoSource(_, why)) if why.reason.contains("reach"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -133,6 +131,6 @@ async fn nothing_is_copied_beneath_an_unmounted_volume() {
     let pace = TransferThrottle::new(|| false);
     let outcome = fetch(&models, &record, &sources, &cluster.identity(to.id), &pace, |_, _| ()).await;
 
-    assert!(matches!(outcome, Err(FetchError::Unmounted)), "{outcome:?}");
+    assert_matches!(outcome, Err(FetchError::Unmounted));
     assert_eq!(std::fs::read_dir(models).unwrap().count(), 0);
 }

@@ -8,7 +8,7 @@ use pomona_tests::{Cluster, greedy};
 
 fn talk(port: u16, bytes: &[u8]) -> String {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    socket.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
     // The server may answer and close before everything is written.
     let _ = socket.write_all(bytes);
     let mut answer = Vec::new();

@@ -23,7 +23,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 const SUSPEND_DURATION: Duration = Duration::from_secs(3);
 const SUSPEND_INTERVAL: Duration = Duration::from_secs(4);
 /// The limit is reached within this time.
-const LIMIT_TIMEOUT: Duration = Duration::from_secs(300);
+const LIMIT_TIMEOUT: Duration = Duration::from_mins(5);
 /// Tolerated error of the count.
 const COUNT_TOLERANCE: f64 = 0.05;
 

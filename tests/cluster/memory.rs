@@ -22,7 +22,7 @@ const HEADROOM_BYTES: u64 = 16_000_000;
 /// As good as no limit.
 const UNLIMITED_BYTES: u64 = 8_000_000_000;
 /// Time to grow beyond the limit.
-const GROWTH_TIMEOUT: Duration = Duration::from_secs(300);
+const GROWTH_TIMEOUT: Duration = Duration::from_mins(5);
 
 pub(crate) fn run(_scale: Scale) -> Value {
     let group = MemoryGroup::new().expect("a memory cgroup, which needs root");

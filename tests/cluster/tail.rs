@@ -26,11 +26,11 @@ const HOLD_INTERVAL: Duration = Duration::from_secs(3);
 const BASELINE_DURATION: Duration = Duration::from_secs(15);
 /// Late answers reduce the share of batch after a minute, in two steps. The gate trips half a minute later, and needs
 /// reported answers.
-const TIGHTEN_TIMEOUT: Duration = Duration::from_secs(180);
-const TRIP_TIMEOUT: Duration = Duration::from_secs(120);
+const TIGHTEN_TIMEOUT: Duration = Duration::from_mins(3);
+const TRIP_TIMEOUT: Duration = Duration::from_mins(2);
 /// Two minutes of answers, which have to be reported first.
-const CLEAR_TIMEOUT: Duration = Duration::from_secs(240);
-const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
+const CLEAR_TIMEOUT: Duration = Duration::from_mins(4);
+const RESUME_TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(crate) fn run(_: Scale) -> Value {
     let (mut coordinator, mut node) = (Machine::empty(), Machine::empty());

@@ -12,7 +12,7 @@ use crate::offload::{of_role, shed_level};
 use crate::{Scale, keep};
 
 /// A new leader observes for five minutes what people use before it unloads a model.
-const UNLOAD_TIMEOUT: Duration = Duration::from_secs(420);
+const UNLOAD_TIMEOUT: Duration = Duration::from_mins(7);
 /// Minimum size of the weights, in bytes.
 const MIN_WEIGHT_BYTES: u64 = 200 << 20;
 

@@ -17,7 +17,7 @@ use pomona_tests::{
 use serde_json::{Value, json};
 
 /// Work is shed after a minute of stress.
-const SHED_TIMEOUT: Duration = Duration::from_secs(120).saturating_add(SOON);
+const SHED_TIMEOUT: Duration = Duration::from_mins(2).saturating_add(SOON);
 /// What the cluster calls the server's model.
 const SERVED: &str = "served";
 

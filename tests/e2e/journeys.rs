@@ -14,7 +14,7 @@ const ECHO: &str = "echo:1";
 /// The shortest command that begins like this in the fenced blocks of the manual.
 fn documented(beginning: &str) -> String {
     let lines = manual::commands(&root());
-    let commands = lines.iter().map(|line| line.strip_prefix("target/bin/").unwrap_or(line));
+    let commands = lines.iter().map(|line| line.trim_prefix("target/bin/"));
     let found = commands.filter(|command| command.starts_with(beginning)).min_by_key(|command| command.len());
     found.unwrap_or_else(|| panic!("the manual has no command `{beginning}`")).to_owned()
 }

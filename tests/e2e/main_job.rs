@@ -12,7 +12,7 @@ const ANSWER_OPENING: u64 = 8;
 /// A small model may ramble for all of the recorded 32,000 tokens.
 const MAX_TOKENS: u32 = 32;
 /// The first prompt takes minutes on a processor.
-const TIMEOUT: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_hours(1);
 
 #[test]
 #[ignore = "long: `cargo xtask test agent`"]

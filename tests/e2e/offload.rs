@@ -22,7 +22,7 @@ use crate::sleep::seen;
 /// begin after a minute.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(45);
 /// A gate waits for a minute of that.
-const GATE_TIMEOUT: Duration = Duration::from_secs(60).saturating_add(SOON);
+const GATE_TIMEOUT: Duration = Duration::from_mins(1).saturating_add(SOON);
 /// Tokens per answer. At 20 ms each on the laptop, the answers run until long after `MIGRATION_TIMEOUT`.
 const TOKENS: u32 = 4500;
 const STREAMS: usize = 6;

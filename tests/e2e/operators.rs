@@ -1,5 +1,6 @@
 //! Operating the cluster from a laptop, and what machines without a grant may do.
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
@@ -42,7 +43,7 @@ fn assert_key_opens_no_admin_route(port: u16, key: &str) {
         for prefix in ["/admin/v1/", "/page/admin/"] {
             let path = format!("{prefix}{}", sample_path(route));
             let status = status(route.method.as_str(), &path);
-            assert!(matches!(status, 401 | 403 | 404 | 405), "{route:?} at {path}: {status}");
+            assert_matches!(status, 401 | 403 | 404 | 405, "{route:?} at {path}: {status}");
         }
     }
 }

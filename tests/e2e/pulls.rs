@@ -1,5 +1,6 @@
 //! Models on other machines, from an operator's laptop: pulls, removals, and `run`.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use pomona_tests::file_server::Hub;
@@ -143,7 +144,7 @@ fn a_model_that_a_node_lists_before_the_catalogue_gets_no_404() {
     coordinator.signal("CONT");
 
     let (status, answer) = request.join().unwrap();
-    assert!(matches!(status, 200 | 503), "{status}: {answer}");
+    assert_matches!(status, 200 | 503, "{status}: {answer}");
 }
 
 #[test]

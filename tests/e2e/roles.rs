@@ -1,6 +1,7 @@
 //! What a member may say: every message of both roles, in every place of a session with a
 //! coordinator, sent by a real node's key.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
@@ -41,7 +42,7 @@ impl Member {
         let mut talk = self.dial().await;
         talk.send.send(&hello()).await.unwrap();
         let welcome: CoordinatorMessage = talk.receive.expect(SOON).await.unwrap();
-        assert!(matches!(welcome, CoordinatorMessage::Welcome { .. }));
+        assert_matches!(welcome, CoordinatorMessage::Welcome { .. });
         talk
     }
 }
@@ -137,7 +138,7 @@ async fn first_messages(member: &Member) {
         talk.say(&message).await;
         if matches!(message, NodeMessage::Facts(_)) {
             let answer: CoordinatorMessage = talk.receive.expect(SOON).await.unwrap();
-            assert!(matches!(answer, CoordinatorMessage::Facts(_)), "{answer:?}");
+            assert_matches!(answer, CoordinatorMessage::Facts(_));
             (talk.send, talk.receive) = talk.session.open().await.unwrap();
             talk.say(&message).await;
         }
@@ -175,7 +176,7 @@ async fn request_streams(member: &Member) {
     let canary = Box::new(Request::canary("no/such".parse().unwrap()));
     send.send(&StreamRequest::Run(canary)).await.unwrap();
     let event: GenerationEvent = receive.expect(SOON).await.unwrap();
-    assert!(matches!(event, GenerationEvent::Failed(_)), "{event:?}");
+    assert_matches!(event, GenerationEvent::Failed(_));
     let (mut send, mut receive) = talk.session.open().await.unwrap();
     send.send(&StreamRequest::FetchText(model)).await.unwrap();
     let bundle = receive.expect::<pomona_common::protocol::control::TextBundle>(SOON).await;
@@ -236,6 +237,6 @@ async fn admin_streams(member: &Member) {
         assert_eq!(receive.expect::<AdminFrame>(SOON).await.unwrap(), AdminFrame::Ready);
         send.send(&AdminFrame::Proceed).await.unwrap();
         let head = receive.expect::<AdminFrame>(SOON).await.unwrap();
-        assert!(matches!(head, AdminFrame::Head { status: got, .. } if got == status), "{path}: {head:?}");
+        assert_matches!(head, AdminFrame::Head { status: got, .. } if got == status, "{path}: {head:?}");
     }
 }

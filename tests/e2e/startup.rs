@@ -1,5 +1,6 @@
 //! A node's first moments. Clients give up at 401 and 404, so the node must not call a key or a model unknown too early.
 
+use std::assert_matches;
 use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -67,7 +68,7 @@ fn a_restarted_node_knows_its_models_and_aliases_from_its_first_answer() {
     for machine in [&mut laptop, &mut rack] {
         for model in [MODEL, ALIAS].into_iter().cycle().take(RESTARTS) {
             let status = first_status(machine, model);
-            assert!(matches!(status, 200 | 503), "{model} got {status}");
+            assert_matches!(status, 200 | 503, "{model} got {status}");
         }
     }
 }

@@ -53,7 +53,7 @@ fn serving(model: &str) -> Cluster {
     let cluster = Cluster::in_f32();
     let (ok, _, errors) = cluster.pomona(&["model", "pull", "--name", "encoder", model]);
     assert!(ok, "{errors}");
-    eventually("it is loaded", Duration::from_secs(120), || {
+    eventually("it is loaded", Duration::from_mins(2), || {
         let status = cluster.json(&["status"]);
         let mut loaded = status["loaded"].as_array().into_iter().flatten();
         loaded.any(|loaded| loaded == "encoder")

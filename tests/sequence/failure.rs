@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Bound of a command, and of a wait for something that takes seconds.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Debug)]
 pub(crate) struct Failure {

@@ -55,7 +55,7 @@ fn answer(mut client: &TcpStream, folder: &Path) -> io::Result<()> {
     }
     let path = head.split([' ', '?']).nth(1).unwrap_or_default();
     if path.contains("/stalled/") {
-        client.set_read_timeout(Some(Duration::from_secs(60)))?;
+        client.set_read_timeout(Some(Duration::from_mins(1)))?;
         return client.peek(&mut [0]).map(drop);
     }
     let file = match path {

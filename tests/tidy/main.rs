@@ -11,6 +11,7 @@ mod settings;
 mod state_paths;
 mod zsh;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -313,7 +314,7 @@ fn every_route_is_documented_with_its_access() {
         // Only the dashboard calls its routes.
         let is_private = path.starts_with("/page/");
         assert!(is_private || page.contains(&path), "{path} is not in docs/reference/api.md");
-        assert!(matches!(row.open_to, "everybody" | "loopback" | "operator"), "{path}");
+        assert_matches!(row.open_to, "everybody" | "loopback" | "operator", "{path}");
     }
     let open: Vec<&str> =
         pomona_api::ROUTES.iter().filter(|row| row.open_to == "everybody").map(|row| row.path).collect();

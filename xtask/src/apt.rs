@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 
 use crate::commands::{exists, is_root};
 
-const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
+const LOCK_TIMEOUT: Duration = Duration::from_mins(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// apt's words for each of its locks. Its own option `DPkg::Lock::Timeout` covers neither the lists nor the archives.
 const LOCK_IS_HELD: &str = "Could not get lock";

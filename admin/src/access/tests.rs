@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use pomona_common::{ClusterId, KeyPrint, TokenId, TokenVerifier};
 use pomona_decide::{Comfort, Reply, TokenRecord, apply};
 
@@ -99,7 +101,7 @@ fn done(state: &mut ClusterState, command: &Command) {
 #[track_caller]
 fn refused(state: &mut ClusterState, command: &Command) {
     let before = state.clone();
-    assert!(matches!(apply(state, command), Reply::Refused(_)), "{command:?}");
+    assert_matches!(apply(state, command), Reply::Refused(_), "{command:?}");
     assert_eq!(*state, before);
 }
 

@@ -46,6 +46,8 @@ fn span(seconds: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::attention::cluster::missing_coordinators;
 
@@ -62,7 +64,7 @@ mod tests {
             Status { coordinators: [(2, true), (3, false)].map(missing).into(), ..Status::default() };
 
         let problems: Vec<_> = wrong(&status).map(|item| item.problem).collect();
-        assert!(matches!(&problems[..], [only] if only.starts_with("the clocks of coordinator 2 (mini)")));
+        assert_matches!(&problems[..], [only] if only.starts_with("the clocks of coordinator 2 (mini)"));
         let items = missing_coordinators(&status.coordinators);
         assert_eq!([0, 1].map(|nth| items[nth].remedy.starts_with("start it")), [false, true]);
     }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::path::Path;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -8,7 +9,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::{Access, Changed};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 const SLOW: Endpoint<(), Changed> = Endpoint::post("/slow", Access::Operator).timeout(HOUR);
 const STREAM: Endpoint<(), Events<u32>> = Endpoint::get("/stream", Access::Operator).timeout(HOUR);
 const STREAM_HEAD: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n";
@@ -48,7 +49,7 @@ async fn a_frozen_peer_is_detected_long_before_the_endpoints_timeout() {
     let _never_accepts = UnixListener::bind(&socket).unwrap();
     let (client, began) = (Client::new(socket, "ann"), Instant::now());
     let error = client.call(&SLOW, [], &()).await.unwrap_err();
-    assert!(matches!(error, ClientError::Unresponsive), "{error}");
+    assert_matches!(error, ClientError::Unresponsive);
     assert!(began.elapsed() < Duration::from_secs(8));
 }
 

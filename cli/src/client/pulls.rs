@@ -39,6 +39,8 @@ fn during_outage(mut nodes: Vec<NodeProgress>, error: anyhow::Error) -> anyhow::
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_admin::AdminError;
 
     use super::*;
@@ -53,7 +55,7 @@ mod tests {
     fn only_a_begun_copy_outlasts_only_an_outage() {
         for code in [ErrorCode::Unreachable, ErrorCode::NoQuorum] {
             let stage = after(Stage::copy_of(9), code, "no coordinator responds");
-            assert!(matches!(stage, Some(Stage::Copying { waiting: Some(_), .. })), "{stage:?}");
+            assert_matches!(stage, Some(Stage::Copying { waiting: Some(_), .. }));
         }
 
         assert_eq!(after(Stage::copy_of(9), ErrorCode::Unreachable, REVOKED), None);

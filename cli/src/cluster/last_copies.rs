@@ -20,9 +20,9 @@ use crate::terminal::tables;
 /// Time for which a copy may be blocked.
 const GRACE: Duration = Duration::from_secs(15);
 /// Time after a drain's deadline in which a busy node unloads. A silent node is disconnected much sooner.
-const UNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const UNLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 /// Longest pause of a copy that is late. A node waits as long for a silent source.
-const COPY_SILENCE: Duration = Duration::from_secs(60);
+const COPY_SILENCE: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn holdings(config: &Config, node: &str) -> anyhow::Result<NodeHoldings> {
@@ -210,8 +210,8 @@ mod tests {
     fn drain_waits_a_bounded_extra_time_for_a_last_copy() {
         let mut wait = DrainWait::new(Duration::from_secs(5));
         let mut holdings = unloaded(None);
-        assert!(!wait.is_over(&holdings, Duration::from_secs(600)).unwrap());
-        assert!(wait.is_over(&holdings, Duration::from_secs(3600)).is_err());
+        assert!(!wait.is_over(&holdings, Duration::from_mins(10)).unwrap());
+        assert!(wait.is_over(&holdings, Duration::from_hours(1)).is_err());
         holdings.last_copies.clear();
         assert!(wait.is_over(&holdings, Duration::from_secs(601)).unwrap());
     }
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_blocked_copy_ends_the_wait_early_with_its_reason() {
-        let mut wait = DrainWait::new(Duration::from_secs(300));
+        let mut wait = DrainWait::new(Duration::from_mins(5));
         let holdings = unloaded(Some("no disk"));
         assert!(!wait.is_over(&holdings, GRACE).unwrap());
         let error = wait.is_over(&holdings, GRACE * 2).unwrap_err().to_string();

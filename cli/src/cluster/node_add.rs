@@ -31,7 +31,7 @@ use crate::host::wait::try_wait_for;
 use crate::terminal::{format, tables};
 
 /// Covers a node's start and several back-offs of a coordinator that dials it.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+const CONNECT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time to connect before each look at the service's own network check. A denied one may have another way.
 const DENIAL_POLL_INTERVAL: Duration = Duration::from_secs(4);
 

@@ -10,7 +10,7 @@ use crate::client::admin;
 use crate::terminal::tables;
 
 /// Covers the first reading of a full month's records at the other coordinator.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns a warning for the end of the removal, if records are missing.
 pub(super) fn wait(config: &Config, number: u64) -> anyhow::Result<Option<String>> {

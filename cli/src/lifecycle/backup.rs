@@ -32,7 +32,7 @@ pub(super) const FORMAT_VERSION: u64 = 1;
 const MAX_UNPACKED_BYTES: u64 = 128 << 30;
 const PACK_ATTEMPTS: u32 = 3;
 /// Longest wait for another backup.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
+const LOCK_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -25,7 +25,7 @@ use crate::terminal::tables;
 
 /// A call that fails later than this met a frozen coordinator, and a probe would only add to the wait.
 const PROMPT_FAILURE: Duration = Duration::from_secs(2);
-const UNINSTALL_DRAIN: Duration = Duration::from_secs(60);
+const UNINSTALL_DRAIN: Duration = Duration::from_mins(1);
 
 pub(crate) fn run(config: &Config, options: &Leave) -> anyhow::Result<()> {
     if Machine::of(config).has_coordinator() {

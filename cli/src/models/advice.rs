@@ -9,7 +9,7 @@ use super::built_in::{BUILT_IN, BuiltIn};
 use super::fit::{Hardware, MIN_AGENT_TOKENS, fit};
 
 /// Longest prefill of a first prompt by a recommended model. Every file that an agent reads costs a part of it again.
-pub(crate) const MAX_FIRST_WAIT: Duration = Duration::from_secs(120);
+pub(crate) const MAX_FIRST_WAIT: Duration = Duration::from_mins(2);
 /// Context that is preferred over a better model. Agents' conversations grow from 13,000 to 100,000 tokens.
 const PREFERRED_TOKENS: u32 = 64_000;
 /// Weights below this size are too small for an agent; a 4B model in 4 bits is just above it.

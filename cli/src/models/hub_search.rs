@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn jobs_keep_their_order_and_a_stalled_one_is_given_up() {
-        let doubled = each_within(Duration::from_secs(600), (0..20).collect::<Vec<_>>(), |n: &u32| n * 2);
+        let doubled = each_within(Duration::from_mins(10), (0..20).collect::<Vec<_>>(), |n: &u32| n * 2);
         assert_eq!(doubled, (0..20).map(|n| Some(n * 2)).collect::<Vec<_>>());
         let stalled = each_within(Duration::from_millis(10), vec![600], |seconds: &u64| {
             std::thread::sleep(Duration::from_secs(*seconds));

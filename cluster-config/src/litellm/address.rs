@@ -182,5 +182,5 @@ fn checked(url: &str, is_ollama: bool) -> Result<String, String> {
         );
     }
     let url = url.trim_end_matches('/');
-    Ok(if is_ollama { format!("{}/v1", url.strip_suffix("/v1").unwrap_or(url)) } else { url.to_owned() })
+    Ok(if is_ollama { format!("{}/v1", url.trim_suffix("/v1")) } else { url.to_owned() })
 }

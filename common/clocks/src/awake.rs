@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a server stays awake after the last need: the next request or chunk comes soon.
-const LINGER: Duration = Duration::from_secs(60);
+const LINGER: Duration = Duration::from_mins(1);
 /// Shortest time between a start of `caffeinate` and the one that replaces it after a failure.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval of reading the power source, while the machine is to stay awake.

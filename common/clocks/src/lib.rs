@@ -178,7 +178,7 @@ mod tests {
         std::fs::write(&file, "7200\n")?;
         let (after, wall_after) = (read(), wall_s());
         assert!(after.boot - before.boot >= Duration::from_secs(7199));
-        assert!(after.awake - before.awake < Duration::from_secs(60));
+        assert!(after.awake - before.awake < Duration::from_mins(1));
         assert!((7200..7260).contains(&(wall_after - wall_before)));
         assert!(jump().is_none() && settled_s() >= settled_before + 7200);
         let mut watch = SleepWatch::default();

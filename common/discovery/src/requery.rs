@@ -6,7 +6,7 @@ use std::time::Duration;
 /// First wait; it doubles with each query.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 /// Every node answers every query, and all of them ask while the coordinators are down.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Requery {

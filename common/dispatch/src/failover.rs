@@ -23,7 +23,7 @@ const MODEL_TIMEOUT: Duration = Duration::from_secs(5);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(12);
 /// The same for batch. It is longer than a node has to be calm before the ladder lets it take batch again: that may be
 /// the only one with the model.
-const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(300);
+const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_mins(5);
 /// Longest back-off while a person waits in the middle of an answer.
 const FAILOVER_BACKOFF: Duration = Duration::from_millis(200);
 /// Wait between two searches for a better target.

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 const PROCEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a coordinator says that its handler of a batch call still works.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The two encodings of heads and bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

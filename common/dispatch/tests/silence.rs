@@ -1,6 +1,7 @@
 //! Whether a silent peer is busy or lost.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+use std::assert_matches;
 use std::time::Duration;
 
 use pomona_common::{ClusterId, Failure, NodeId, Request};
@@ -33,5 +34,5 @@ async fn silent_connected_node_is_busy_not_lost() {
     };
     let ((), (lost, busy)) = tokio::join!(serve, asked);
     assert_eq!(lost, Some(Failure::NodeLost));
-    assert!(matches!(busy, Some(Failure::Overloaded { .. })), "{busy:?}");
+    assert_matches!(busy, Some(Failure::Overloaded { .. }));
 }

@@ -17,13 +17,13 @@ const MAX_BACKOFF_KNOWN: Duration = Duration::from_secs(1);
 /// The same for one that answers and then refuses.
 const MAX_BACKOFF_REFUSED: Duration = Duration::from_secs(3);
 /// Time without a sign of any coordinator after which a roaming process counts as away.
-const AWAY_AFTER: Duration = Duration::from_secs(60);
+const AWAY_AFTER: Duration = Duration::from_mins(1);
 /// Time from one dial of an address to the next while away. A dial that gets no answer sends about 7 kB.
 const AWAY_DIAL_INTERVAL: Duration = Duration::from_secs(30);
 /// An address that answers twice within this time fails after the handshake, and is retried as if it had not answered.
 const FLAPPING_WINDOW: Duration = Duration::from_secs(10);
 /// Longest wait for a hint.
-const MAX_BACKOFF_HINT: Duration = Duration::from_secs(60);
+const MAX_BACKOFF_HINT: Duration = Duration::from_mins(1);
 /// Shortest time between two dials of hints, so that forged ones on the LAN cannot make this process flood other hosts.
 const HINT_DIAL_INTERVAL: Duration = Duration::from_millis(200);
 /// Head start of an address that is known to be faster: longer than a handshake over a slow line.

@@ -90,6 +90,8 @@ fn explain_timeout(address: SocketAddr) -> LinkError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -100,7 +102,7 @@ mod tests {
 
         // No system sends to port 0.
         let error = explain_timeout(([127, 0, 0, 1], 0).into());
-        assert!(matches!(&error, LinkError::Send(refused) if refused.errno().is_some()), "{error}");
+        assert_matches!(&error, LinkError::Send(refused) if refused.errno().is_some());
         assert!(error.to_string().contains("os error"), "{error}");
         Ok(())
     }

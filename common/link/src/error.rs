@@ -92,13 +92,15 @@ pub(crate) fn certificate_error(error: rcgen::Error) -> LinkError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn a_refused_join_has_the_released_sentence() {
         let released = "the coordinator refuses: this node was revoked";
         let revoked = LinkError::refusal("this node was revoked".to_owned());
-        assert!(matches!(revoked, LinkError::Revoked));
+        assert_matches!(revoked, LinkError::Revoked);
         assert_eq!(revoked.to_string(), released);
         assert!(LinkError::means_refused(released));
     }

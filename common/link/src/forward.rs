@@ -93,6 +93,8 @@ async fn copy_and_close(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::io::{duplex, split};
 
     use super::*;
@@ -103,10 +105,7 @@ mod tests {
         source_peer.write_all(b"first").await?;
         let mut bytes = 0;
         let outcome = splice_kv(split(source), split(target), &mut bytes).await;
-        assert!(
-            matches!(outcome, Err(LinkError::Deadline(after)) if after == limits::KV_TRANSFER_STALL),
-            "{outcome:?}"
-        );
+        assert_matches!(outcome, Err(LinkError::Deadline(after)) if after == limits::KV_TRANSFER_STALL);
         let mut received = Vec::new();
         target_peer.read_to_end(&mut received).await?;
         assert_eq!((bytes, received), (5, b"first".to_vec()));

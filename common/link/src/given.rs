@@ -125,6 +125,8 @@ impl GivenAddresses {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn member() -> (tempfile::TempDir, GivenAddresses) {
@@ -152,6 +154,6 @@ mod tests {
         given.write(&names).unwrap();
         assert_eq!(given.read().unwrap(), names);
         fs::write(given.path(), "mini:7712\nno address\n").unwrap();
-        assert!(matches!(given.read(), Err(LinkError::File { .. })));
+        assert_matches!(given.read(), Err(LinkError::File { .. }));
     }
 }

@@ -1,5 +1,6 @@
 //! Access matrix: every kind of client, for every purpose, at every kind of server.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -144,10 +145,7 @@ async fn an_outdated_client_is_named_and_gets_the_reason() -> Result<(), Box<dyn
     let incoming = server.accept().await.ok_or("the port is closed")?;
     let refusal = incoming.finish().await.err().ok_or("the client got in")?;
     let closed = connecting.await?.closed().await;
-    assert!(
-        matches!(refusal, crate::LinkError::OutdatedPeer { peer, .. } if peer == node.role()),
-        "{refusal}"
-    );
+    assert_matches!(refusal, crate::LinkError::OutdatedPeer { peer, .. } if peer == node.role());
     assert!(closed.to_string().contains("version 29 is too old (30 is the oldest supported)"), "{closed}");
     Ok(())
 }

@@ -9,7 +9,7 @@ use pomona_common::{HostPort, limits};
 
 /// Interval between lookups of a name while no coordinator is connected.
 const LOOKUP_INTERVAL_DISCONNECTED: Duration = Duration::from_secs(2);
-const LOOKUP_INTERVAL_CONNECTED: Duration = Duration::from_secs(60);
+const LOOKUP_INTERVAL_CONNECTED: Duration = Duration::from_mins(1);
 const MAX_ADDRESSES_PER_NAME: usize = 4;
 /// Given addresses take at most a quarter of the contacts; hints may take half.
 const MAX_ADDRESSES: usize = limits::CONTACTS / 4;
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn lookups_are_frequent_only_while_disconnected_and_never_overlap() {
-        let (mini, hour) = (given("mini"), Duration::from_secs(3600));
+        let (mini, hour) = (given("mini"), Duration::from_hours(1));
         let mut names = Names::default();
         names.set(&[mini.clone(), given("10.0.0.9")]);
         assert_eq!(names.addresses(), [address(9)]);

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 /// First measurement after a session began, and the longest time between two; doubled in between.
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_mins(1);
 /// Wait after a change that was put off.
 const DEFERRED_SWITCH_DELAY: Duration = Duration::from_secs(10);
 /// Changes within [`STABILITY_WINDOW`] of each other, after which an unstable line is measured less often.
 const UNSTABLE_SWITCHES: u32 = 3;
-const STABILITY_WINDOW: Duration = Duration::from_secs(600);
+const STABILITY_WINDOW: Duration = Duration::from_mins(10);
 /// A line must be this much faster, and take less than half the time, to replace the one in use: a change of sessions
 /// has its cost.
 const MIN_RTT_IMPROVEMENT: Duration = Duration::from_micros(500);

@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn the_probe_is_one_datagram() -> Result<(), Box<dyn std::error::Error>> {
         let peer = UdpSocket::bind("127.0.0.1:0")?;
-        peer.set_read_timeout(Some(Duration::from_secs(60)))?;
+        peer.set_read_timeout(Some(Duration::from_mins(1)))?;
         probe_send(peer.local_addr()?)?;
         assert_eq!(peer.recv(&mut [0; 64])?, PROBE_DATAGRAM.len());
         Ok(())

@@ -1,5 +1,6 @@
 //! Sessions over real sockets on loopback.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
@@ -9,7 +10,7 @@ use pomona_link::{Accepted, Authority, CloseCode, Dialler, Endpoint, LinkError, 
 
 const LOOPBACK: &str = "127.0.0.1:0";
 /// Only a failing test reaches it.
-const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+const FRAME_TIMEOUT: Duration = Duration::from_mins(1);
 
 fn authority(cluster: u128) -> (tempfile::TempDir, Authority) {
     let folder = tempfile::tempdir().unwrap();
@@ -34,7 +35,7 @@ async fn node_and_coordinator_exchange_messages() {
         assert_eq!(session.peer().role, role);
         let (mut send, mut receive) = session.accept().await.unwrap();
         let hello: NodeMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
-        assert!(matches!(hello, NodeMessage::Store { .. }));
+        assert_matches!(hello, NodeMessage::Store { .. });
         send.send(&CoordinatorMessage::Welcome { version: "1".into() }).await.unwrap();
         session.ended().await;
     };
@@ -43,7 +44,7 @@ async fn node_and_coordinator_exchange_messages() {
         let (mut send, mut receive) = session.open().await.unwrap();
         send.send(&NodeMessage::Store { models: vec![] }).await.unwrap();
         let welcome: CoordinatorMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
-        assert!(matches!(welcome, CoordinatorMessage::Welcome { .. }));
+        assert_matches!(welcome, CoordinatorMessage::Welcome { .. });
         session.close("done");
     };
     tokio::join!(serve, ask);
@@ -105,7 +106,7 @@ async fn a_deadline_is_renewed_while_a_large_frame_arrives() {
         tokio::join!(receive.expect::<GenerationEvent>(within), rest).0
     };
     let stalled = transfer(FIRST_DEADLINE, false).await;
-    assert!(matches!(stalled, Err(LinkError::Deadline(_))));
+    assert_matches!(stalled, Err(LinkError::Deadline(_)));
     for nth in 0..TRIES {
         if transfer(FIRST_DEADLINE * (1 << nth), true).await.is_ok() {
             return;
@@ -154,7 +155,7 @@ async fn an_outdated_server_is_refused() {
         let (accepted, dialled) = tokio::join!(accepted, client.dial(address, purpose));
         assert!(!accepted);
         let error = dialled.unwrap_err();
-        assert!(matches!(error, LinkError::OutdatedPeer { peer: Role::Coordinator(1), .. }), "{error}");
+        assert_matches!(error, LinkError::OutdatedPeer { peer: Role::Coordinator(1), .. });
     }
 }
 

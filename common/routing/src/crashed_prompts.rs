@@ -7,7 +7,7 @@ use std::time::Duration;
 use pomona_common::{Failure, NodeId, Request};
 
 /// Longer than the retries of SDKs and agents take.
-const MEMORY: Duration = Duration::from_secs(300);
+const MEMORY: Duration = Duration::from_mins(5);
 const MAX_PROMPTS: usize = 1024;
 
 /// Oldest loss first.

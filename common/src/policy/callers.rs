@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{NodeId, RequestId};
 
 /// Time after a refusal for which the busiest caller is reported.
-pub const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
+pub const REFUSAL_MEMORY: Duration = Duration::from_mins(1);
 
 /// The detail of a [displaced](displaced_entry) request's refusal.
 pub const DISPLACED: &str = "a queue is full, and this caller has the most requests in it";

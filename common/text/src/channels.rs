@@ -168,7 +168,7 @@ fn state_after_recipient(header: &str, tools: &Arc<[Value]>) -> State {
 fn state_after_channel(header: &str, tools: &Arc<[Value]>) -> State {
     let recipient = recipient(header);
     if let Some(name) = recipient.filter(|_| !tools.is_empty()) {
-        let name = name.strip_prefix("functions.").unwrap_or(name);
+        let name = name.trim_prefix("functions.");
         return State::Call(Box::new(CallReader::of_arguments(tools.clone(), name)));
     }
     let channel = header.split_once(CHANNEL).map_or("", |(_, rest)| rest);

@@ -330,6 +330,8 @@ impl ModelText {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Letters, and `<s>` before each text if the file says so.
@@ -408,7 +410,7 @@ mod tests {
             variables: &Map::new(),
             grammar: None,
         };
-        assert!(matches!(text.render_chat(&conversation), Err(TemplateError::Broken(_))));
+        assert_matches!(text.render_chat(&conversation), Err(TemplateError::Broken(_)));
         assert_eq!(text.encode_prompt("hi")?, [0, 1, 2]);
         Ok(())
     }

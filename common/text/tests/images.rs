@@ -1,5 +1,6 @@
 //! Prompts with images, against transformers' processors on the engine's tiny models, and in published chat templates.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -320,7 +321,7 @@ fn ids_that_do_not_fit_the_images_are_refused() {
     let too_few = ImageTokens { size: spec.resized(PICTURE, Detail::Auto), ids: vec![IMAGE_ID_BIT; 15] };
     for images in [Vec::new(), vec![too_few]] {
         let encoded = text.encode_chat_with_images(&conversation, &rendered, &spec, &images);
-        assert!(matches!(encoded, Err(TextError::ImageTokens)));
+        assert_matches!(encoded, Err(TextError::ImageTokens));
     }
 }
 

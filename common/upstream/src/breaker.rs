@@ -8,7 +8,7 @@ const FAILURE_THRESHOLD: u32 = 3;
 /// First time that it stays open; doubled after each trial that fails.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Longest such time, whatever the server asks.
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_mins(5);
 
 /// Times count from any moment, the same for all calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -202,6 +202,8 @@ fn garbage(what: &str) -> UpstreamError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -308,6 +310,6 @@ mod tests {
         assert!(events.push(b"data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n").is_ok());
         assert_eq!(events.finish(), Err(UpstreamError::BrokeOff));
         assert!(events.push(b"data: {\"choices\":[{\"finish_reason\":\"stop\"}]}\n\n").is_ok());
-        assert!(matches!(events.finish(), Ok(Some(Piece::End { .. }))));
+        assert_matches!(events.finish(), Ok(Some(Piece::End { .. })));
     }
 }

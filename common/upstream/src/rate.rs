@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// Largest number of requests a minute, with or without a limit.
 const MAX_REQUESTS_PER_MINUTE: usize = 16_384;
 

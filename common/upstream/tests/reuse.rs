@@ -8,7 +8,7 @@ use pomona_upstream::{Client, CompletionStream, Proxy, Rate, Settings, Timeouts,
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const CLOUD: Timeouts = Timeouts::Cloud { first_text: Duration::from_secs(60) };
+const CLOUD: Timeouts = Timeouts::Cloud { first_text: Duration::from_mins(1) };
 const HEAD: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n";
 const TEXT: &str = "data: {\"choices\":[{\"text\":\"upon\"}]}\n\n";
 const END: &str = "data: {\"choices\":[{\"finish_reason\":\"stop\"}]}\n\ndata: [DONE]\n\n";
@@ -106,7 +106,7 @@ async fn abandoned_response_closes_its_connection() {
     let mut answer = answer.unwrap();
     answer.next().await.unwrap();
     drop(answer);
-    let closed = tokio::time::timeout(Duration::from_secs(60), socket.read_u8()).await;
+    let closed = tokio::time::timeout(Duration::from_mins(1), socket.read_u8()).await;
     assert!(closed.unwrap().is_err());
 }
 

@@ -1,5 +1,6 @@
 //! Servers of every kind: good ones, and those that hang, redirect, break off or send something else.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use pomona_common::policy::timeouts::ProgressTimeouts;
@@ -12,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 /// What each test gives a server to begin.
-const FIRST_TEXT: Duration = Duration::from_secs(60);
+const FIRST_TEXT: Duration = Duration::from_mins(1);
 const HEAD: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream; charset=utf-8\r\n\r\n";
 const TEXT: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"Apples\"}}]}\n\n";
 const THOUGHT: &str = "data: {\"choices\":[{\"delta\":{\"reasoning_content\":\"Hm\"}}]}\n\n";
@@ -272,15 +273,15 @@ async fn server_errors_open_the_breaker_but_client_errors_do_not() {
     )
     .await;
     for _ in 0..3 {
-        assert!(matches!(all(&ill.client).await, Err(UpstreamError::Refused { status: 503, .. })));
+        assert_matches!(all(&ill.client).await, Err(UpstreamError::Refused { status: 503, .. }));
     }
-    assert!(matches!(all(&ill.client).await, Err(UpstreamError::CircuitOpen(_))));
+    assert_matches!(all(&ill.client).await, Err(UpstreamError::CircuitOpen(_)));
     // One that begins every time, and never ends.
     let flaky = server(Behaviour::Sends(format!("{HEAD}{TEXT}")), 2).await;
     for _ in 0..3 {
         assert_eq!(all(&flaky.client).await, Err(UpstreamError::BrokeOff));
     }
-    assert!(matches!(all(&flaky.client).await, Err(UpstreamError::CircuitOpen(_))));
+    assert_matches!(all(&flaky.client).await, Err(UpstreamError::CircuitOpen(_)));
     let busy = "HTTP/1.1 429 No\r\nretry-after: 40\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let busy = server(Behaviour::Sends(busy.into()), 2).await;
     assert!(all(&busy.client).await.is_err());
@@ -294,7 +295,7 @@ async fn server_errors_open_the_breaker_but_client_errors_do_not() {
     )
     .await;
     for _ in 0..9 {
-        assert!(matches!(all(&strict.client).await, Err(UpstreamError::Refused { status: 400, .. })));
+        assert_matches!(all(&strict.client).await, Err(UpstreamError::Refused { status: 400, .. }));
     }
 }
 
@@ -325,5 +326,5 @@ async fn closed_port_is_unreachable() {
         proxy: Proxy::default(),
         max_tokens_field: "max_tokens".into(),
     });
-    assert!(matches!(all(&client.unwrap()).await, Err(UpstreamError::Unreachable(_))));
+    assert_matches!(all(&client.unwrap()).await, Err(UpstreamError::Unreachable(_)));
 }

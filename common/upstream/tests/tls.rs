@@ -14,7 +14,7 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-const FIRST_TEXT: Duration = Duration::from_secs(60);
+const FIRST_TEXT: Duration = Duration::from_mins(1);
 /// Made for this test, for 127.0.0.1, cloud.test and a hundred years; the authority's key is gone.
 const AUTHORITY: &[u8] = include_bytes!("tls/ca.pem");
 const CERTIFICATE: &[u8] = include_bytes!("tls/server.pem");

@@ -1,5 +1,6 @@
 //! Golden bytes of messages, and bad frames.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use pomona_common::hex;
@@ -235,7 +236,7 @@ fn truncated_or_corrupt_frames_are_typed_errors() -> Result<(), Box<dyn std::err
 fn a_length_over_the_limit_is_refused_before_anything_is_allocated() {
     let frame = [0xff, 0xff, 0xff, 0x7f, 1, 1];
     let read = read_from::<NodeMessage>(&mut frame.as_slice());
-    assert!(matches!(read, Err(WireError::TooLong { .. })));
+    assert_matches!(read, Err(WireError::TooLong { .. }));
 }
 
 #[test]

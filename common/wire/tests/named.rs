@@ -1,5 +1,6 @@
 //! Requests and facts with named fields, as a newer or a broken peer may send them.
 
+use std::assert_matches;
 use std::error::Error;
 
 use pomona_common::protocol::control::NodeMessage;
@@ -53,7 +54,7 @@ fn an_engine_learns_which_sequence_it_cannot_read() -> Outcome {
     let body = encode(&start)?.split_off(4);
     for bad in [&with_field(&body, "sampling", "xtc", &[1])?, &body[..body.len() - 1]] {
         let error = decode_body::<EngineCommand>(bad).err();
-        assert!(matches!(error, Some(WireError::Refused { sequence: Some(9), .. })), "{error:?}");
+        assert_matches!(error, Some(WireError::Refused { sequence: Some(9), .. }));
     }
     Ok(())
 }

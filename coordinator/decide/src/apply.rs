@@ -257,6 +257,8 @@ fn record_kills(state: &mut ClusterState, node: NodeId, counted: (u64, u64), now
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -265,7 +267,7 @@ mod tests {
         let found = |id| Command::Found(ClusterId::from_bits(id));
         assert_eq!(apply(&mut state, &found(1)), Reply::Done);
         assert_eq!(apply(&mut state, &found(1)), Reply::Unchanged);
-        assert!(matches!(apply(&mut state, &found(2)), Reply::Refused(_)));
+        assert_matches!(apply(&mut state, &found(2)), Reply::Refused(_));
     }
 
     #[test]
@@ -273,8 +275,8 @@ mod tests {
         let mut state = ClusterState::default();
         let plan = |id, parent| Command::SetPlan(Plan { id, parent: Some(parent), ..Plan::default() });
         assert_eq!(apply(&mut state, &plan(1, 0)), Reply::Done);
-        assert!(matches!(apply(&mut state, &plan(1, 0)), Reply::Unchanged));
-        assert!(matches!(apply(&mut state, &plan(3, 2)), Reply::Refused(_)));
+        assert_matches!(apply(&mut state, &plan(1, 0)), Reply::Unchanged);
+        assert_matches!(apply(&mut state, &plan(3, 2)), Reply::Refused(_));
         assert_eq!(apply(&mut state, &plan(2, 1)), Reply::Done);
     }
 

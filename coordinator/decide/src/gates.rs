@@ -33,7 +33,7 @@ pub use crate::records::gates::{GateBook, NodeKills, Open, Sample, Subject, Tick
 use crate::state::ClusterState;
 
 /// A node that was away for so long has no load that its gates could be about.
-const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
+const ABSENCE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// What an operator chooses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -36,7 +36,7 @@ use stress::{LITTLE_COMFORT, Limits, PreviousVerdict, Stress, stress};
 
 /// Time for which a node is stressed before the ladder acts. It pauses batch by itself within seconds
 /// (`Pacer` in `pomona_node_decide`), and most builds are over before then.
-const STRESS_DELAY: Duration = Duration::from_secs(60);
+const STRESS_DELAY: Duration = Duration::from_mins(1);
 /// The same for stress that hardly ends sooner, such as running on battery.
 const LASTING_STRESS_DELAY: Duration = Duration::from_secs(20);
 /// The same where waiting does harm: memory is short, or the chip throttles.
@@ -68,13 +68,13 @@ const MAX_RELAPSES: u8 = 2;
 /// Age above which a node's last report says neither stressed nor calm. Until then, a late report stops the timers.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between unloading two models: another node may have to load the first one before it goes.
-const UNLOAD_INTERVAL: Duration = Duration::from_secs(300);
+const UNLOAD_INTERVAL: Duration = Duration::from_mins(5);
 /// Seconds for which an unloaded model stays away: a program that needs the memory is usually open for long.
 const UNLOADED_S: u64 = 3600;
 /// One in this many nodes moves batch work at a time, so that its effect on the receiving nodes shows first.
 const MOVING_SHARE: usize = 4;
 /// Time after which a node no longer counts towards that limit.
-const MOVE_WINDOW: Duration = Duration::from_secs(60);
+const MOVE_WINDOW: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Clone, Default)]
 pub struct Ladder {

@@ -1,5 +1,6 @@
 //! Random histories of tokens, joins and revocations against a naive model.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::{ClusterId, KeyPrint, MachineRole, NodeId, TokenId, TokenVerifier, limits};
@@ -216,7 +217,7 @@ fn only_unnamed_tokens_of_nodes_have_several_uses() {
         multi_use(rack, "", 0),
         multi_use(rack, "", limits::TOKEN_USES + 1),
     ] {
-        assert!(matches!(apply(&mut state, &command), Reply::Refused(_)), "{command:?}");
+        assert_matches!(apply(&mut state, &command), Reply::Refused(_), "{command:?}");
         assert!(state.tokens.is_empty() && state.token_uses.is_empty());
     }
 }
@@ -229,7 +230,7 @@ fn a_multi_use_token_answers_repeats() {
     assert_eq!(apply(&mut state, &open), Reply::Done);
     let mut join = |node| apply(&mut state, &Model::default().join(1, node, node, true).0);
     assert_eq!([join(1), join(1), join(2)], [Reply::Done, Reply::Unchanged, Reply::Done]);
-    assert!(matches!(join(3), Reply::Refused(why) if why.contains("all 2 uses")));
+    assert_matches!(join(3), Reply::Refused(why) if why.contains("all 2 uses"));
     assert_eq!([join(1), join(2)], [Reply::Unchanged, Reply::Unchanged]);
 }
 

@@ -7,6 +7,7 @@ mod owners;
 mod stops;
 mod switches;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity, RESERVE_BYTES};
@@ -108,7 +109,7 @@ impl World {
         let before = self.state.plan.clone();
         let command = Command::Replan { step: step.clone(), now_s: self.now_s };
         assert_eq!(apply(&mut self.state, &command), Reply::Done);
-        assert!(matches!(apply(&mut self.state, &command), Reply::Refused(_)), "once");
+        assert_matches!(apply(&mut self.state, &command), Reply::Refused(_), "once");
         self.check_moves(&before, &step.moves);
         true
     }

@@ -1,6 +1,7 @@
 //! A disk that becomes full at some byte: nothing hangs, everything acknowledged survives the restart, and the error
 //! names the disk.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -57,7 +58,7 @@ async fn fill_at(point: u64) -> Duration {
         acknowledged += 1;
         assert!(acknowledged < 1000, "the disk never gets full");
     };
-    assert!(matches!(error, RaftError::Stopped(_)), "point {point}: {error}");
+    assert_matches!(error, RaftError::Stopped(_), "point {point}: {error}");
     assert!(error.to_string().contains("disk"), "{error}");
     assert!(replica.stopped().is_some());
     // The last state is still readable for routing.

@@ -11,4 +11,4 @@ mod state_writes;
 mod torn_writes;
 
 /// Bound of a wait for something that takes seconds. Only a failing test reaches it, however busy the machine is.
-const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_mins(5);

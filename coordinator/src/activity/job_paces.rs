@@ -8,7 +8,7 @@ use pomona_decide::{JobRecord, JobStatus};
 use tokio::time::Instant;
 
 /// The rate covers about this time at most, so that it follows Macs that join or leave.
-const WINDOW: Duration = Duration::from_secs(300);
+const WINDOW: Duration = Duration::from_mins(5);
 /// Lines are committed every few seconds, so a shorter time gives no rate.
 const MIN_SPAN: Duration = Duration::from_secs(5);
 /// The first part of a job is left out: its Macs load the model and fill their slots then.

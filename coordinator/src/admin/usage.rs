@@ -193,6 +193,8 @@ fn ended_leases(state: &ClusterState, now_s: u64) -> Vec<Fact> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -213,7 +215,7 @@ mod tests {
         state.leases.of_nodes.insert(node, pomona_decide::Lease::until(100, 10));
 
         assert!(ended_leases(&state, 99).is_empty());
-        assert!(matches!(ended_leases(&state, 300)[..], [Fact::Left { at_s: 100, .. }]));
+        assert_matches!(ended_leases(&state, 300)[..], [Fact::Left { at_s: 100, .. }]);
         assert_eq!([99, 300].map(|now_s| state.leases.departure_s(node, now_s)), [99, 100]);
     }
 }

@@ -44,7 +44,7 @@ async fn handle(
     let path = head.uri.path();
     let (dialect, path) = match path.strip_prefix("/v1/messages/") {
         Some(rest) => (BatchDialect::Anthropic, rest),
-        None => (BatchDialect::OpenAi, path.strip_prefix("/v1/").unwrap_or(path)),
+        None => (BatchDialect::OpenAi, path.trim_prefix("/v1/")),
     };
     let owner = service.backend.replica.known().batch_owner(caller.owner);
     let call = Call {

@@ -25,7 +25,7 @@ use crate::endpoint::backend::CoordinatorBackend;
 use crate::nodes::rented;
 
 /// Time limit for a tokenizer or an admin query, the wait for a permit included.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
+const FETCH_TIMEOUT: Duration = Duration::from_mins(10);
 /// Concurrent answers per node and class: as many as the node's own queue would take.
 const MAX_ANSWERS: usize = limits::QUEUE.capacity;
 /// Tokenizers that one node fetches at once: they are megabytes, and the node keeps them.

@@ -276,6 +276,8 @@ impl SentState {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::policy::spending::IngressId;
     use pomona_common::{BatchOwner, BlobDigest, BlobRef, ClusterId, FileId};
     use pomona_decide::{BatchCommand, Command, NewFile, Proposal, Reply, apply_proposal};
@@ -317,7 +319,7 @@ mod tests {
         let first = state.position(0);
         let state = Arc::new(state);
         let after = sent.updates(&state, node, 1);
-        assert!(matches!(&after[0], CoordinatorMessage::Epoch { epoch: 1, sets } if sets.is_empty()));
+        assert_matches!(&after[0], CoordinatorMessage::Epoch { epoch: 1, sets } if sets.is_empty());
         assert_eq!(after.len(), before.len() + 1);
         for message in after {
             match message {

@@ -292,7 +292,7 @@ impl Peers {
                 dials.spawn(async move { this.dial(address, &replica).await });
             }
             let next = self.table().contacts.poll_timeout();
-            let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(self.now()));
+            let wait = next.map_or(Duration::from_hours(1), |at| at.saturating_sub(self.now()));
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = self.0.wake_dialer.notified() => {}

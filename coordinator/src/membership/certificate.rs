@@ -18,7 +18,7 @@ use crate::membership::Admission;
 /// Certificates are replaced at half of their 24 hours.
 const RENEW_AFTER: Duration = Duration::from_hours(12);
 /// Interval at which their age is checked.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const DAY_S: u64 = 24 * 3600;
 /// A Mac that was away for longer may have been lost or given away, so operators should be able to find its return.
 const AUDITED_ABSENCE_S: u64 = 14 * DAY_S;

@@ -125,6 +125,8 @@ async fn end_grants(replica: &Replica) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_decide::apply;
 
     use super::*;
@@ -150,7 +152,7 @@ mod tests {
         assert_eq!(first.removed_coordinators().collect::<Vec<_>>(), [1]);
 
         assert_eq!(apply(&mut first, &Command::RemoveCoordinator(1)), Reply::Unchanged);
-        assert!(matches!(apply(&mut first, &Command::RemoveCoordinator(99)), Reply::Refused(_)), "a typo");
+        assert_matches!(apply(&mut first, &Command::RemoveCoordinator(99)), Reply::Refused(_), "a typo");
         assert_eq!(last_number_before(0), 0, "a cluster that was never restored counts on");
     }
 

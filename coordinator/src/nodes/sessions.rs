@@ -251,7 +251,7 @@ mod tests {
     async fn a_node_that_dials_again_or_restarts_is_no_duplicate() {
         let port = Port::open();
         // In the future, so that it stays recent on a slow machine.
-        let recent = Instant::now() + Duration::from_secs(3600);
+        let recent = Instant::now() + Duration::from_hours(1);
         let silent = Instant::now().checked_sub(Duration::from_secs(3)).unwrap();
 
         for (case, heard, is_closed, instance, is_refused) in [

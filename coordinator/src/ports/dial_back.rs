@@ -18,7 +18,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Addresses of one name that are tried.
 const MAX_ADDRESSES: usize = 4;
 /// Interval between log lines about one machine that stays away.
-const LOG_INTERVAL: Duration = Duration::from_secs(300);
+const LOG_INTERVAL: Duration = Duration::from_mins(5);
 
 pub(crate) async fn run(endpoint: Arc<Endpoint>, replica: Replica, sessions: Arc<Sessions>) {
     let mut dials = JoinSet::new();

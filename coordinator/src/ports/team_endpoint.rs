@@ -19,7 +19,7 @@ use crate::coordinators::raft_link;
 /// A machine's address may change while its listener stays.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Time after the first answer of another coordinator within which a new one may still open its endpoint.
-const INHERIT_TIMEOUT: Duration = Duration::from_secs(60);
+const INHERIT_TIMEOUT: Duration = Duration::from_mins(1);
 const INHERIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const CLOSED: &str =

@@ -38,11 +38,11 @@ const SOURCE_DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// A process that stops ends its streams just before their session.
 const SESSION_END_DELAY: Duration = Duration::from_millis(250);
 /// Longest time without progress. A first manifest takes as long as reading the model.
-const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time without requests after which a session is closed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Longest life of a session. A node that still needs one dials again, with a current certificate.
-const MAX_SESSION_AGE: Duration = Duration::from_secs(3600);
+const MAX_SESSION_AGE: Duration = Duration::from_hours(1);
 
 pub(crate) struct WeightsRelay {
     sessions: Arc<Sessions>,

@@ -56,7 +56,7 @@ pub fn has_room_to_wake(weight_bytes: u64, memory_available: Option<u64>, is_sho
 mod tests {
     use super::*;
 
-    const MINUTE: Duration = Duration::from_secs(60);
+    const MINUTE: Duration = Duration::from_mins(1);
 
     #[test]
     fn a_model_is_due_after_the_limit_or_five_minutes_of_pressure_and_only_a_request_restarts_its_clock() {

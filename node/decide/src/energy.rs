@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Time without output or progress after which a sequence counts as stalled. An engine reports progress every second.
 const STALL_AFTER: Duration = Duration::from_secs(3);
 /// Longest time that one reading prices: twice the longest `probe.interval_ms`. The draw in a longer gap is unknown.
-const MAX_READING_GAP: Duration = Duration::from_secs(120);
+const MAX_READING_GAP: Duration = Duration::from_mins(2);
 /// A sequence with a larger part of its time unmeasured has no energy, instead of too little.
 const MAX_UNMEASURED_PART: f64 = 0.1;
 

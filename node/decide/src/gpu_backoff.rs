@@ -11,7 +11,7 @@ use pomona_common::machine::gpu_limits::{GpuLimits, LengthLimit, MemoryLimit, US
 const INITIAL_REFUSAL: Duration = Duration::from_mins(5);
 const MAX_REFUSAL: Duration = Duration::from_hours(8);
 /// A limit recurs if the GPU fails again within this time after its expiry.
-const RECURRENCE_WINDOW: Duration = Duration::from_secs(3600);
+const RECURRENCE_WINDOW: Duration = Duration::from_hours(1);
 /// Shares of the usual memory budget after one, two and more failures.
 const MEMORY_PERCENTS: [u32; 3] = [75, 50, 40];
 const MEMORY_LIMIT_DURATION: Duration = Duration::from_mins(30);

@@ -18,7 +18,7 @@ pub use slowness::Slowness;
 /// trial delays an answer.
 const TRIAL_DIVISOR: u32 = 4;
 const MIN_TRIAL_INTERVAL: Duration = Duration::from_secs(30);
-const MAX_TRIAL_INTERVAL: Duration = Duration::from_secs(240);
+const MAX_TRIAL_INTERVAL: Duration = Duration::from_mins(4);
 
 /// The most pressing symptom. `kill_in` is the watchdog's, for a silent engine.
 pub fn symptom(kill_in: Option<Duration>, failures: &Failures, slowness: &Slowness) -> Option<Symptom> {

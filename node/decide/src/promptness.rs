@@ -22,9 +22,9 @@ const MIN_STEP_SAMPLES: usize = 4;
 /// Steps that tell the slowdown of a known cause: a single one may have shared the engine.
 const MIN_STRAINED_STEPS: usize = 2;
 /// Time for which a measured slowdown counts; then the machine is tried again.
-const SLOWDOWN_TTL: Duration = Duration::from_secs(300);
+const SLOWDOWN_TTL: Duration = Duration::from_mins(5);
 /// The same for builds: the next one costs about as much, but one in the afternoon may be another one.
-const BUILD_SLOWDOWN_TTL: Duration = Duration::from_secs(3600);
+const BUILD_SLOWDOWN_TTL: Duration = Duration::from_hours(1);
 /// Slowdowns below this factor are within the usual spread.
 const MIN_SLOWDOWN: f64 = 1.15;
 /// Longest delay of what a machine reports of itself: it looks for builds every ten seconds.

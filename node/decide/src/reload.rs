@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Time without a failure after which a model starts anew. It also bounds the rate of reloads.
-const MEMORY: Duration = Duration::from_secs(3600);
+const MEMORY: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {

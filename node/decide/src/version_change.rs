@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 /// A tested version stays loaded for the switch this long. Other nodes may copy it for much longer.
-const KEEP_TESTED: Duration = Duration::from_secs(120);
+const KEEP_TESTED: Duration = Duration::from_mins(2);
 /// Idle time after which a replaced version is unloaded: requests that were tokenised for it may be on their way.
 const KEEP_REPLACED: Duration = Duration::from_secs(5);
 /// Time for which a test load waits for an idle moment, before new requests are held.
-const AWAIT_IDLE: Duration = Duration::from_secs(60);
+const AWAIT_IDLE: Duration = Duration::from_mins(1);
 /// Longest time that running answers delay the unload of their version.
-pub const MAX_DRAIN: Duration = Duration::from_secs(600);
+pub const MAX_DRAIN: Duration = Duration::from_mins(10);
 /// Context that an agent keeps while two versions are loaded, in tokens.
 pub const AGENT_CONTEXT: u32 = 100_000;
 

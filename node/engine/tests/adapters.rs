@@ -1,5 +1,6 @@
 //! Logits of tiny models with a LoRA adapter against mlx-lm's. The goldens are made by `make_adapters.py`.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -87,5 +88,5 @@ fn a_factor_that_no_layer_takes_fails_the_load() {
 
     let (_files, folder) = fine_tune(tiny, adapter.path());
     let checked = loader::check(&folder, &Backend::detect());
-    assert!(matches!(&checked, Err(LoadError::Unapplied(name)) if name.starts_with(layer)), "{checked:?}");
+    assert_matches!(&checked, Err(LoadError::Unapplied(name)) if name.starts_with(layer));
 }

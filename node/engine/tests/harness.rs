@@ -14,7 +14,7 @@ use pomona_engine::worker::Worker;
 
 use crate::fixtures::{Answer, model_name, with_long_context};
 
-const EVENT_TIMEOUT: Duration = Duration::from_secs(300);
+const EVENT_TIMEOUT: Duration = Duration::from_mins(5);
 /// Enough for the worker to run ahead of a test.
 pub(crate) const BUFFERED_EVENTS: usize = 8192;
 

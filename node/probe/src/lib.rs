@@ -241,6 +241,8 @@ pub fn process_memory(pid: u32) -> (Reading<Bytes>, Reading<Bytes>) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::machine::conditions::Supply;
 
     use super::*;
@@ -274,9 +276,9 @@ mod tests {
         let mut probe = Probe::new(true, Some(path.clone()));
         assert_eq!(probe.swapped_out(), Reading::Scripted(Bytes(9)));
         let report = probe.sample(None);
-        assert!(matches!(report.power, Reading::Scripted(watts) if watts.get() == 70.0));
+        assert_matches!(report.power, Reading::Scripted(watts) if watts.get() == 70.0);
         assert_eq!(report.power_source, "scripted");
-        assert!(matches!(report.swap_used, Reading::Scripted(bytes) if bytes.get() == 5));
+        assert_matches!(report.swap_used, Reading::Scripted(bytes) if bytes.get() == 5);
         assert_eq!(report.conditions.supply, Reading::Scripted(Supply::Battery));
         assert_eq!(report.conditions.activity.idle_s, Reading::Scripted(90));
         assert_eq!(report.conditions.activity.locked, Reading::Unavailable);

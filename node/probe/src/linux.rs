@@ -311,6 +311,8 @@ mod tests {
         Ok(())
     }
 
+    use std::assert_matches;
+
     use super::*;
 
     fn zone(files: &[(&str, &str)]) -> std::io::Result<Option<Thermal>> {
@@ -360,7 +362,7 @@ mod tests {
         }
         let (power, source, rails) = sensors.power();
         let sum: f32 = rails.iter().filter(|rail| rail.name != "core").map(|rail| rail.power.get()).sum();
-        assert!(matches!(power, Reading::Measured(watts) if watts.get() > 0.0 && watts.get() == sum));
+        assert_matches!(power, Reading::Measured(watts) if watts.get() > 0.0 && watts.get() == sum);
         assert_eq!((source.as_str(), rails.len()), ("rapl", 3));
         Ok(())
     }

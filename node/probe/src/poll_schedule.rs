@@ -5,7 +5,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
 static LAST_WORK: Mutex<Option<Instant>> = Mutex::new(None);
 static WORK_NOTED: Condvar = Condvar::new();

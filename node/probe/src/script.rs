@@ -138,6 +138,7 @@ fn replace<T>(reading: &mut Reading<T>, scripted: Option<T>) {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

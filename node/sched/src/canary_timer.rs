@@ -10,7 +10,7 @@ const GAP_PER_COST: u32 = 125;
 /// until the duration of a check has been measured.
 const MIN_WORK: Duration = Duration::from_secs(1);
 /// Time since the last weight check after which the next check becomes due, if any request has run since then.
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_mins(1);
 /// Pause after each time slice of a weight check while interactive requests run, as a multiple of the slice's duration.
 /// The requests thus lose at most a tenth of their speed.
 const REST_PER_SLICE: u32 = 9;
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     const STEP: Duration = Duration::from_millis(50);
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     /// Simulates an hour with a pause after each step. Returns the number of weight checks, of four slices each, and
     /// their share of the time.

@@ -38,7 +38,7 @@ pub struct NewSequence {
 /// prefix might otherwise be evicted before they run, and no user waits for batch results. SGLang orders by the longest
 /// cached prefix, without a bound (Zheng et al., "SGLang", 2024, section 3). In the simulator (`sim day`, 70 % load)
 /// this completes 2 % more requests; a head start of one minute gains nothing.
-const HEAD_START: Duration = Duration::from_secs(300);
+const HEAD_START: Duration = Duration::from_mins(5);
 /// Caps `HEAD_START` at the queue timeout divided by this number, so that overtaken requests do not time out.
 const HEAD_START_DIVISOR: u32 = 4;
 /// Minimum number of cached prompt tokens for a batch request to get `HEAD_START` in the queue.

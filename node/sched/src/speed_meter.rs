@@ -20,7 +20,7 @@ const SETTLED_S: f64 = 2.0;
 const STALL_FACTOR: f64 = 4.0;
 /// After this long without a measurement, the best speed seen is reported instead of the latest. Otherwise a machine
 /// that was slow once would get no more requests, and so never show that it has recovered.
-const STALE_AFTER: Duration = Duration::from_secs(600);
+const STALE_AFTER: Duration = Duration::from_mins(10);
 /// Minimum number of tokens in a step for its measurement to be trusted on its own. Loading kernels is then only a
 /// small part of the step's time.
 const TRUSTED_TOKENS: f64 = 512.0;

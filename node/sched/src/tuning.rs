@@ -15,11 +15,11 @@ use pomona_common::machine::tuning::{StepTime, TuningKey, TuningRecord, Verdict}
 pub use stalls::{StallWatch, slow_from};
 
 /// Idle time before a tuning session starts. An agent's next request usually comes sooner.
-const IDLE_DELAY: Duration = Duration::from_secs(60);
+const IDLE_DELAY: Duration = Duration::from_mins(1);
 /// Idle time before a tuning session starts after a model load. Shorter than `IDLE_DELAY`, since the KV cache is still
 /// empty.
 const LOAD_DELAY: Duration = Duration::from_secs(5);
-const MAX_SESSION: Duration = Duration::from_secs(60);
+const MAX_SESSION: Duration = Duration::from_mins(1);
 /// Pause after a tuning session, as a multiple of its length.
 const REST_FACTOR: u32 = 4;
 /// A variant keeps its default setting unless it changes the speed by more than this, since timings are noisy.

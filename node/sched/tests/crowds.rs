@@ -1,5 +1,6 @@
 //! Many interactive requests at once: an editor among them, and a burst of long prompts.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use pomona_common::{Class, EngineKnobs, limits};
@@ -42,7 +43,7 @@ fn search(id: SequenceId) -> NewSequence {
 fn admitted(scheduler: &mut Scheduler, sequences: impl IntoIterator<Item = NewSequence>) -> Vec<SequenceId> {
     let now = Duration::from_secs(1);
     let outcome = sequences.into_iter().try_for_each(|new| scheduler.submit(new, now));
-    assert!(matches!(outcome, Ok(()) | Err(Refusal::QueueFull { .. })), "{outcome:?}");
+    assert_matches!(outcome, Ok(()) | Err(Refusal::QueueFull { .. }));
 
     scheduler.admit(now).iter().map(|admission| admission.id).collect()
 }

@@ -566,7 +566,7 @@ proptest! {
             prop_assert!(scheduler.submit(new, now).is_ok());
             came.push((now, class == Class::Batch && kept >= 256 && 2 * kept >= prompt));
         }
-        now += Duration::from_secs(60);
+        now += Duration::from_mins(1);
         let mut entered: Vec<u64> = Vec::new();
         while entered.len() < came.len() {
             let admitted = admit(&mut scheduler, now);
@@ -578,9 +578,9 @@ proptest! {
             for second in &entered[i + 1..] {
                 let ((at, kept), (before, other_kept)) = (came[*first as usize], came[*second as usize]);
                 let passes = before < at;
-                prop_assert!(!passes || (kept && !other_kept && at - before <= Duration::from_secs(300)));
+                prop_assert!(!passes || (kept && !other_kept && at - before <= Duration::from_mins(5)));
                 // At exactly five minutes the keys are equal, and the earlier request goes first.
-                prop_assert!(passes || kept || !other_kept || before - at >= Duration::from_secs(300));
+                prop_assert!(passes || kept || !other_kept || before - at >= Duration::from_mins(5));
             }
         }
     }
@@ -792,7 +792,7 @@ fn queue_admission_follows_the_slo() {
         scheduler.sequence_counts(Some(Class::Batch), None),
         SequenceCounts { waiting: 1, running: 0 }
     );
-    assert_eq!(scheduler.expire(Duration::from_secs(60)), [0; 0]);
+    assert_eq!(scheduler.expire(Duration::from_mins(1)), [0; 0]);
     // A class that stands still has no slots to enter.
     let mut knobs = EngineKnobs::default();
     knobs.batch.step_share = 0;

@@ -204,7 +204,7 @@ fn saved_time_holds_up_no_editor() {
         (0..turns_before).for_each(|_| drop(machine.turn()));
 
         // The turn that was running has met a stall.
-        machine.now += Duration::from_secs(60);
+        machine.now += Duration::from_mins(1);
         let editor = machine.submit(EDITOR);
         let mut last_token = machine.now;
         for token in 0..50 {

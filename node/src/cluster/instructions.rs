@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Time without any coordinator after which the node stops shedding batch work: none is there to end it.
-const SHEDDING_EXPIRY: Duration = Duration::from_secs(300);
+const SHEDDING_EXPIRY: Duration = Duration::from_mins(5);
 /// Interval between checks for coordinators.
 const CONTACT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 

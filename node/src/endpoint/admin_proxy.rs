@@ -31,7 +31,7 @@ const READY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time to find a live coordinator. A client's ping waits five seconds, and should get this node's error.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Time limit for the head of a route that this version does not know.
-const UNKNOWN_ROUTE_TIMEOUT: Duration = Duration::from_secs(60);
+const UNKNOWN_ROUTE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Serves the socket until the stop.
 pub(crate) async fn serve(

@@ -22,7 +22,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Wait for one of the node's transfers to end.
-const TRANSFER_WAIT: Duration = Duration::from_secs(60);
+const TRANSFER_WAIT: Duration = Duration::from_mins(1);
 const RETRY_AFTER_S: u64 = 5;
 
 pub(crate) struct BatchProxy {

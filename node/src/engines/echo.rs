@@ -64,7 +64,7 @@ pub fn run(step: Duration) -> Result<(), WireError> {
     let mut due = Instant::now();
     loop {
         let wait = if echo.running.is_empty() {
-            Duration::from_secs(3600)
+            Duration::from_hours(1)
         } else {
             due.saturating_duration_since(Instant::now())
         };

@@ -118,6 +118,7 @@ fn with_paths(by_user: &str, paths: &BTreeSet<FastPath>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fs;
     use std::path::PathBuf;
 
@@ -243,7 +244,7 @@ mod tests {
         engine.write("selftest", "kill -9 $$");
         for runs in [CRASHES, 2 * CRASHES] {
             let started = engine.start().await;
-            assert!(matches!(started, (Ok(Outcome::Inconclusive(_)), count) if count == runs));
+            assert_matches!(started, (Ok(Outcome::Inconclusive(_)), count) if count == runs);
         }
         engine.write("selftest", "echo 'error: unrecognized subcommand' >&2; exit 2");
         for _ in 0..2 {
@@ -274,7 +275,7 @@ mod tests {
     async fn crash_keeps_disabled_paths_of_the_same_build_only() {
         let engine = StandIn::new();
         let tested = engine.start().await.0;
-        assert!(matches!(tested, Ok(Outcome::Tested { .. })));
+        assert_matches!(tested, Ok(Outcome::Tested { .. }));
         engine.write("info", "kill -9 $$");
         assert_eq!(engine.start().await, (tested.clone(), 1));
 
@@ -286,7 +287,7 @@ mod tests {
 
         engine.write("info", "kill -9 $$");
         engine.install("another build");
-        assert!(matches!(engine.start().await, (Ok(Outcome::Inconclusive(_)), _)));
+        assert_matches!(engine.start().await, (Ok(Outcome::Inconclusive(_)), _));
     }
 
     #[tokio::test]
@@ -334,7 +335,7 @@ mod tests {
         engine.write("selftest", &format!("echo '{progress}'\n{wait}\n{result}"));
         let program = engine.path("engine");
         let on_progress = |_| fs::write(&seen, "").unwrap();
-        let result = selftest(&program, Form::Full, Duration::from_secs(60), on_progress).await;
+        let result = selftest(&program, Form::Full, Duration::from_mins(1), on_progress).await;
         assert_eq!(result.unwrap().checks.len(), 2);
     }
 

@@ -471,7 +471,7 @@ mod tests {
             }
 
             lease.on_revoked();
-            let ended = tokio::time::timeout(Duration::from_secs(600), lease.ended()).await;
+            let ended = tokio::time::timeout(Duration::from_mins(10), lease.ended()).await;
             assert_eq!(ended.is_ok(), is_wiped, "{was_rented} {has_joined_anew}");
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The longest wait that a server may ask for; the hub's rate limits have windows of five minutes.
-const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(300);
+const MAX_REQUESTED_DELAY: Duration = Duration::from_mins(5);
 /// Longest sum of waits without progress.
 const MAX_TOTAL_DELAY: Duration = Duration::from_mins(20);
 

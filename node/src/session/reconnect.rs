@@ -35,7 +35,7 @@ pub(crate) async fn keep_sessions(
             });
         }
         let next = coordinators.contacts().poll_timeout();
-        let wait = next.map_or(Duration::from_secs(3600), |at| at.saturating_sub(coordinators.now()));
+        let wait = next.map_or(Duration::from_hours(1), |at| at.saturating_sub(coordinators.now()));
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = coordinators.contacts_changed() => {}

@@ -197,6 +197,7 @@ fn with_causes(error: &PullError) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::TcpListener;
     use std::path::Path;
 
@@ -223,7 +224,7 @@ mod tests {
         let folder = state.path().display().to_string();
         for source in [&folder, &format!("file://{folder}"), "../models", "./m.gguf", "~/m"] {
             let reply = requests.serve(pull_of("m", source)).await;
-            assert!(matches!(reply, StoreReply::Failed(_)), "{source}: {reply:?}");
+            assert_matches!(reply, StoreReply::Failed(_), "{source}: {reply:?}");
         }
         assert!(requests.downloads().is_empty());
     }
@@ -236,7 +237,7 @@ mod tests {
             assert!(is_pulling(&requests.serve(pull_of(model, model)).await));
         }
         let reply = requests.serve(pull_of("o/c", "o/c")).await;
-        assert!(matches!(reply, StoreReply::Failed(why) if why.contains("o/a and o/b")));
+        assert_matches!(reply, StoreReply::Failed(why) if why.contains("o/a and o/b"));
     }
 
     #[tokio::test]
@@ -250,7 +251,7 @@ mod tests {
         assert_eq!(removed, StoreReply::Done);
         assert_eq!(requests.state(&model), StoreReply::Idle);
         let reply = requests.serve(pull_of("o/a", "o/a")).await;
-        assert!(matches!(reply, StoreReply::Failed(why) if why.contains("has not ended yet")));
+        assert_matches!(reply, StoreReply::Failed(why) if why.contains("has not ended yet"));
     }
 
     #[tokio::test]

@@ -22,6 +22,8 @@ pub(super) fn problem_of(models: &Path) -> Option<FolderProblem> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -31,13 +33,11 @@ mod tests {
         assert_eq!(problem_of(&models), None);
 
         std::os::unix::fs::symlink(&disk, &models)?;
-        assert!(
-            matches!(problem_of(&models), Some(FolderProblem::Missing { target, .. }) if target.ends_with("Backpack"))
+        assert_matches!(problem_of(&models), Some(FolderProblem::Missing { target, .. }) if target.ends_with("Backpack")
         );
 
         fs::write(&disk, "")?;
-        assert!(
-            matches!(problem_of(&models), Some(FolderProblem::Unreadable { folder, .. }) if folder.ends_with("Backpack"))
+        assert_matches!(problem_of(&models), Some(FolderProblem::Unreadable { folder, .. }) if folder.ends_with("Backpack")
         );
 
         fs::remove_file(&disk)?;

@@ -282,6 +282,8 @@ impl DeviceLoss {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const LONG: u64 = 1;
@@ -344,7 +346,7 @@ mod tests {
         }
 
         let loss = node.lose(WATCHDOG, &[8], KEYS);
-        assert!(matches!(
+        assert_matches!(
             node.failure(&loss, LONG),
             Failure::GpuLimited(GpuRefusal {
                 tokens: 80_000,
@@ -353,8 +355,8 @@ mod tests {
                 has_ended_engine: true,
                 ..
             })
-        ));
-        assert!(matches!(node.failure(&loss, SHORT), Failure::ModelNotLoaded { .. }));
+        );
+        assert_matches!(node.failure(&loss, SHORT), Failure::ModelNotLoaded { .. });
     }
 
     #[test]
@@ -369,7 +371,7 @@ mod tests {
 
         let retry = node.lose(NO_MEMORY, &[128], KEYS);
         assert_eq!((retry.blame(LONG), retry.kill_cause(), node.bound()), (Blame::Final, None, Some(KEYS)));
-        assert!(matches!(node.failure(&retry, LONG), Failure::GpuLimited(_)));
+        assert_matches!(node.failure(&retry, LONG), Failure::GpuLimited(_));
 
         node.long.id = RequestId::from_bits(9);
         assert!(node.lose(NO_MEMORY, &[128], 50_000).kill_cause().is_some());
@@ -409,10 +411,10 @@ mod tests {
         }
 
         let (blame, limits) = kill(&long);
-        assert!(matches!(
+        assert_matches!(
             blame.failure_of(&long, &limits),
             Some(Failure::GpuLimited(GpuRefusal { limit: 80_000, has_ended_engine: true, .. }))
-        ));
+        );
         assert_eq!((blame.failure_of(&agent, &limits), limits.refusal(&agent, None)), (None, None));
     }
 
@@ -441,7 +443,7 @@ mod tests {
 
         let second = node.lose(WATCHDOG, &[1], KEYS);
         let failure = node.failure(&second, LONG).for_clients();
-        assert!(matches!(&failure, Failure::StepFailed { detail } if detail.contains("Metal's words")));
+        assert_matches!(&failure, Failure::StepFailed { detail } if detail.contains("Metal's words"));
 
         node.long.resume.clear();
         assert_eq!(node.failure(&second, LONG), Failure::EngineLost);
@@ -451,8 +453,7 @@ mod tests {
     fn a_prompt_that_may_crash_any_gpu_is_not_sent_on() {
         let mut node = Node::new();
         let loss = node.lose((DeviceFault::Other, "Metal's words"), &[128], KEYS);
-        assert!(
-            matches!(node.failure(&loss, LONG), Failure::Internal { detail } if detail.contains("Metal's words"))
+        assert_matches!(node.failure(&loss, LONG), Failure::Internal { detail } if detail.contains("Metal's words")
         );
     }
 }

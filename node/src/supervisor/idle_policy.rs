@@ -31,6 +31,6 @@ impl IdlePolicy {
         let has_policy = is_kept || instructions.timed.contains(model);
 
         let applies = self.free_after_minutes > 0 && self.is_laptop(machine) && !has_policy;
-        applies.then(|| Duration::from_secs(60) * self.free_after_minutes)
+        applies.then(|| Duration::from_mins(1) * self.free_after_minutes)
     }
 }

@@ -20,7 +20,7 @@ const FILE: &str = "engine.json";
 /// Searches for reports: those of events before a boot are written for some minutes after it.
 const LOOKS: u32 = 10;
 /// Interval between two searches.
-const APART: Duration = Duration::from_secs(60);
+const APART: Duration = Duration::from_mins(1);
 
 /// An engine with something loaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,6 +153,8 @@ pub(super) async fn reported(tally: &KillTally, began: SystemTime) -> Option<Kil
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn name(name: &str) -> ModelName {
@@ -164,20 +166,20 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let tally = KillTally::of(std::process::id());
         let (mut first, left) = LastRun::open(folder.path());
-        assert!(matches!(left, Left::Nothing));
+        assert_matches!(left, Left::Nothing);
         first.note(&tally, Some(&name("small")));
         first.note(&tally, Some(&name("large")));
         drop(first);
         for _ in 0..2 {
             let (mut next, left) = LastRun::open(folder.path());
-            assert!(matches!(left, Left::Unknown(run) if run.tally == tally && run.suspect == name("large")));
+            assert_matches!(left, Left::Unknown(run) if run.tally == tally && run.suspect == name("large"));
             next.note(&tally, Some(&name("small")));
             next.note(&tally, None);
         }
         remove(&before(folder.path()));
-        assert!(matches!(LastRun::open(folder.path()).1, Left::Nothing));
+        assert_matches!(LastRun::open(folder.path()).1, Left::Nothing);
         fs::write(folder.path().join("engine.json"), "half a fi")?;
-        assert!(matches!(LastRun::open(folder.path()).1, Left::Nothing));
+        assert_matches!(LastRun::open(folder.path()).1, Left::Nothing);
         Ok(())
     }
 
@@ -192,10 +194,9 @@ mod tests {
             "began_ms": 0, "suspect": "large",
         });
         fs::write(folder.path().join("engine.json"), text.to_string())?;
-        assert!(
-            matches!(LastRun::open(folder.path()).1, Left::Killed(model, KillCause::Group(None)) if model == name("large"))
+        assert_matches!(LastRun::open(folder.path()).1, Left::Killed(model, KillCause::Group(None)) if model == name("large")
         );
-        assert!(matches!(LastRun::open(folder.path()).1, Left::Nothing));
+        assert_matches!(LastRun::open(folder.path()).1, Left::Nothing);
         Ok(())
     }
 }

@@ -218,6 +218,8 @@ async fn read_events(pipe: ChildStdout, events: mpsc::Sender<EngineEvent>) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::Request;
     use pomona_wire::Message;
 
@@ -236,10 +238,10 @@ mod tests {
         let (incoming, mut events) = mpsc::channel(1);
         let mut pipe = Vec::<u8>::new();
         write_commands(outgoing, &mut pipe, incoming.downgrade()).await;
-        assert!(matches!(
+        assert_matches!(
             events.try_recv(),
             Ok(EngineEvent::Sequence { sequence: 7, event: GenerationEvent::Failed(_) })
-        ));
+        );
         assert_eq!(pipe, pomona_wire::encode(&EngineCommand::Report).unwrap());
     }
 }

@@ -408,6 +408,7 @@ async fn next_stopped(watchers: &mut JoinSet<u64>) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::path::Path;
 
     use pomona_api::stop_pair;
@@ -511,10 +512,10 @@ mod tests {
 
         let last = |sent: &mut mpsc::Receiver<_>| std::iter::from_fn(|| sent.try_recv().ok()).last();
         assert_eq!(last(&mut of_bad), Some(GenerationEvent::Failed(Failure::suspected_prompt())));
-        assert!(matches!(
+        assert_matches!(
             last(&mut of_bystander),
             Some(GenerationEvent::Failed(Failure::ModelNotLoaded { .. }))
-        ));
+        );
     }
 
     #[tokio::test]

@@ -17,7 +17,7 @@ use super::work::{Piece, Work};
 /// Chunks in flight per node.
 const CHUNKS_PER_SOURCE: usize = 4;
 /// Longest silence within a chunk. Nodes are slow while their engine works.
-const CHUNK_SILENCE: Duration = Duration::from_secs(60);
+const CHUNK_SILENCE: Duration = Duration::from_mins(1);
 /// Poll interval for pieces that failed elsewhere.
 const PIECE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A process that stops ends its streams just before their session, which must not count as a refusal.

@@ -14,7 +14,7 @@ use super::error::SourceFault;
 /// Nodes that are asked at once.
 const MAX_SOURCES: usize = 4;
 /// Timeout of a manifest: a node reads the whole model for its first one.
-const MANIFEST_TIMEOUT: Duration = Duration::from_secs(300);
+const MANIFEST_TIMEOUT: Duration = Duration::from_mins(5);
 /// The hub's commit follows the manifest at once, or the stream ends.
 const ORIGIN_TIMEOUT: Duration = Duration::from_secs(10);
 

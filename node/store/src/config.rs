@@ -314,6 +314,8 @@ impl DecoderConfig {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn with(extra: &str) -> Result<DecoderConfig, String> {
@@ -373,7 +375,7 @@ mod tests {
             r#","model_type":"qwen3_5","full_attention_interval":2,"linear_num_key_heads":1,"linear_num_value_heads":2,
             "linear_key_head_dim":8,"linear_value_head_dim":8,"linear_conv_kernel_dim":4"#,
         )?;
-        assert!(matches!(delta.layer_kinds[..], [LayerKind::Delta(_), LayerKind::FullAttention]));
+        assert_matches!(delta.layer_kinds[..], [LayerKind::Delta(_), LayerKind::FullAttention]);
         assert_eq!(delta.layer_kind(delta.mtp_attention_layer()), LayerKind::FullAttention);
         assert_eq!(with("")?.layer_kinds, [LayerKind::FullAttention; 2]);
         Ok(())

@@ -138,7 +138,7 @@ fn write_dense_shard(file: &Path, number: usize, shard: &Path) -> Result<(), Sto
     let tensors =
         SafeTensors::deserialize(&bytes).map_err(|error| StoreError::invalid(file, error.to_string()))?;
     let renamed = tensors.tensors().into_iter().map(|(name, tensor)| {
-        let part = name.strip_prefix("linear.").unwrap_or(&name);
+        let part = name.trim_prefix("linear.");
         (format!("dense.{number}.{part}"), tensor)
     });
     safetensors::serialize_to_file(renamed, None, shard)

@@ -16,7 +16,7 @@ const LONG_PREFILL: Duration = Duration::from_secs(630);
 /// Above the conversations here, and below the prompt with which Claude Code's auto mode judges a command.
 const MAX_PROMPT_TOKENS: u32 = 24_000;
 /// OpenCode's first start takes minutes on a busy machine.
-const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_mins(5);
 const KEY_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Agent {

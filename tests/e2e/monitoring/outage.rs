@@ -7,7 +7,7 @@ use pomona_tests::{Machine, SOON, eventually, greedy, post_to, root};
 use super::prometheus::{Prometheus, manual};
 
 /// Twice the longest delay of the rules under test.
-const ALERT_TIMEOUT: Duration = Duration::from_secs(600);
+const ALERT_TIMEOUT: Duration = Duration::from_mins(10);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const NONE: [&str; 0] = [];
 

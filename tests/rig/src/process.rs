@@ -13,7 +13,7 @@ use crate::http;
 const GRACE: Duration = Duration::from_secs(10);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bound of a start on a busy machine. Python's servers import a hundred packages before they listen.
-pub const READY_TIMEOUT: Duration = Duration::from_secs(240);
+pub const READY_TIMEOUT: Duration = Duration::from_mins(4);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A child process. Dropping it sends SIGTERM, so that it ends its own children, and later SIGKILL.

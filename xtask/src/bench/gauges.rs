@@ -7,7 +7,7 @@ use pomona_rig::http;
 
 use super::results::{Bound, Group};
 
-const GAUGE_TIMEOUT: Duration = Duration::from_secs(120);
+const GAUGE_TIMEOUT: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Gauges are refreshed once a second, from a report that is as frequent.
 const GAUGE_AGE: Duration = Duration::from_millis(2500);

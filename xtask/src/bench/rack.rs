@@ -11,7 +11,7 @@ use pomona_rig::{Ports, Process, READY_TIMEOUT, http};
 use super::machines::{default_pomona, join_rack};
 use crate::model;
 
-const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const LOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Rack {

@@ -16,7 +16,7 @@ use crate::model;
 
 /// The name of the model that is measured.
 pub(super) const MODEL: &str = "model";
-const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const LOAD_TIMEOUT: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Single {

@@ -11,7 +11,7 @@ use super::machine::{DemoMachine, LAPTOP};
 use super::{Interrupt, POLL_INTERVAL, Workload};
 
 /// Bound of a step that takes seconds.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_mins(2);
 /// As long as a request may wait. A laptop whose first tokens miss their budget sheds work, however cool it is.
 const FIRST_TOKEN_BUDGET: &str = "interactive.ttft_ms=30000";
 const MINI_WATTS: u32 = 38;

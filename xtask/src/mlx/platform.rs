@@ -98,6 +98,8 @@ impl Platform {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn refusal(os: &str, arch: &str, version: &str) -> String {
@@ -117,8 +119,7 @@ mod tests {
             ("27.0", MacOs(26, 2)),
         ] {
             let platform = Platform::select("macos", "aarch64", version).unwrap();
-            assert!(
-                matches!(platform, Platform::Mac(build) if build.min_macos == expected),
+            assert_matches!(platform, Platform::Mac(build) if build.min_macos == expected,
                 "{version}: {platform:?}"
             );
         }

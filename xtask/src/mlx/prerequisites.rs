@@ -83,6 +83,8 @@ fn is_present(prerequisite: Prerequisite) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::mlx::platform::METAL_BUILDS;
 
@@ -110,12 +112,12 @@ mod tests {
             false
         };
         let found = remedy(MAC, Purpose::Build, has);
-        assert!(matches!(found, Some(Remedy::Advice(text)) if text.ends_with("xcode-select --install")));
+        assert_matches!(found, Some(Remedy::Advice(text)) if text.ends_with("xcode-select --install"));
     }
 
     #[test]
     fn unaccepted_xcode_licence_is_reported() {
         let found = remedy(MAC, Purpose::Build, |it| it != Prerequisite::Compiler);
-        assert!(matches!(found, Some(Remedy::Advice(text)) if text.contains("xcodebuild -license")));
+        assert_matches!(found, Some(Remedy::Advice(text)) if text.contains("xcodebuild -license"));
     }
 }

@@ -17,9 +17,9 @@ const SCRIPT: &str = include_str!("remote.sh");
 const INSTALL_SCRIPT: &str = include_str!("../../../../install.sh");
 
 /// Includes the time to type a password, and to unpack on a slow disk.
-const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time that the copy may make no progress.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// An update drains the machine, starts the new version, and may have to go back.
 const UPDATE_TIMEOUT: Duration = Duration::from_mins(30);
 

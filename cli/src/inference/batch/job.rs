@@ -184,7 +184,7 @@ impl Job {
 
 /// Picks the one job whose id begins with `typed`, with or without `batch_`.
 pub(super) fn select(jobs: Vec<Job>, typed: &str) -> anyhow::Result<Job> {
-    let start = typed.strip_prefix("batch_").unwrap_or(typed);
+    let start = typed.trim_prefix("batch_");
     let prefix = format!("batch_{start}");
     let mut matching = jobs.into_iter().filter(|job| !start.is_empty() && job.id.starts_with(&prefix));
     match (matching.next(), matching.next()) {

@@ -30,7 +30,7 @@ const EVENT_QUEUE_CAPACITY: usize = 64;
 /// Time for the planner to place a model that was just pulled or requested.
 const PLANNING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a model that a node copies or loads.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
+const LOAD_TIMEOUT: Duration = Duration::from_mins(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 enum Event {

@@ -16,7 +16,7 @@ use crate::terminal::tables;
 /// Wait for a socket's first byte, and for a pipe's end before the user is told of the wait.
 const SILENCE: Duration = Duration::from_secs(5);
 /// Wait for the end: a build's log takes minutes, and `tail -f` never ends.
-const END_TIMEOUT: Duration = Duration::from_secs(600);
+const END_TIMEOUT: Duration = Duration::from_mins(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// One byte more than a prompt may have reveals a longer input.
 const READ_LIMIT: u64 = PROMPT_TEXT_BYTES as u64 + 1;
@@ -147,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG: Duration = Duration::from_mins(1);
     const SHORT: Duration = Duration::from_millis(50);
 
     fn refusal(input: impl Read + Send + 'static) -> String {

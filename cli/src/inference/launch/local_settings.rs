@@ -18,7 +18,7 @@ use crate::host::wait::try_wait_for;
 use crate::terminal::tables;
 
 /// OpenCode takes a few seconds, and far longer if it installs a user's plugins first.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
+const RESOLVE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Each start writes its files anew, so no running agent is likely to need an older one.
 const KEPT_FILE_AGE: Duration = Duration::from_hours(720);
 

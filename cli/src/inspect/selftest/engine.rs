@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_test_that_runs_out_of_time_never_passes_and_names_what_it_left_out() {
-        let timeout = Duration::from_secs(180);
+        let timeout = Duration::from_mins(3);
         let slow = partial(&[0.5]);
         assert_eq!(slow.progress(), "1 of 3 checks are done, now product/4 bits");
         let finding = slow.judge(timeout, true).unwrap();

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::terminal::tables;
 
 /// Time after which a step counts as hung. Healthy ones take seconds.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time between lines on a step that is still running.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 

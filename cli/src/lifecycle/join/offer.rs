@@ -19,7 +19,7 @@ use crate::terminal::format;
 use crate::terminal::progress::Progress;
 
 /// Wait for the node's first report when models were named.
-const REQUESTED_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUESTED_TIMEOUT: Duration = Duration::from_mins(1);
 /// The same for an offer, which must not hold up a script.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a node that is denied the local network, and may have another way, such as a VPN.

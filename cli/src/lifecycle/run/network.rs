@@ -22,7 +22,7 @@ use probe::{probe, send};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DENIED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer, because these datagrams leave the machine.
-const ALLOWED_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+const ALLOWED_PROBE_INTERVAL: Duration = Duration::from_mins(1);
 /// Smaller subnets have no broadcast address, and belong to tunnels.
 const MAX_PREFIX_BITS: u8 = 30;
 

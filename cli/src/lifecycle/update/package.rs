@@ -20,7 +20,7 @@ use crate::lifecycle::update::saved_state::{is_same_file, require_space};
 const INSTALL_SCRIPT: &str = include_str!("../../../../install.sh");
 /// Staging may include a download.
 pub(super) const STAGE_TIMEOUT: Duration = Duration::from_mins(30);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+const QUERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The archive's copy and its unpacked files, in sizes of the archive.
 const SPACE_FACTOR: u64 = 5;
 const OUTPUT_BYTES: u64 = 4096;

@@ -25,7 +25,7 @@ use crate::host::{interrupt, process};
 /// A link in the update's folder to the node's state folder, whose path has to be short enough for sockets.
 const LINK: &str = "private-node";
 /// A new engine may test itself and compile kernels for minutes.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
+const ANSWER_TIMEOUT: Duration = Duration::from_mins(10);
 /// Slowest disk that a load gets time for.
 const MIN_BYTES_PER_S: u64 = 50_000_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);

@@ -20,7 +20,7 @@ use crate::client::endpoint::remote::usual_tls;
 /// Time limit of requests that a server answers from memory.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time limit of a short request, for which a server may have to load its model or tokenizer.
-pub(super) const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const LOAD_TIMEOUT: Duration = Duration::from_mins(10);
 const MAX_STREAM_BYTES: u64 = 64 << 20;
 const MAX_MESSAGE_CHARS: usize = 200;
 /// Models of a server that an error names.

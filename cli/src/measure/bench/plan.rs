@@ -12,9 +12,9 @@ use super::results::Side;
 
 const DEFAULT_ROUNDS: u32 = 3;
 /// A first round that takes longer stays the only one, unless `--rounds` says otherwise.
-const LONG_ROUND: Duration = Duration::from_secs(300);
+const LONG_ROUND: Duration = Duration::from_mins(5);
 /// A request's time limit is this, and the time of its tokens at the slowest rates.
-const BASE_TIMEOUT: Duration = Duration::from_secs(300);
+const BASE_TIMEOUT: Duration = Duration::from_mins(5);
 const MIN_PREFILL_TOK_S: u32 = 5;
 /// Rough time of several streams, as a multiple of one's.
 const STREAMS_COST: f64 = 3.0;

@@ -22,7 +22,7 @@ use crate::http::error::{Dialect, ErrorReply};
 use crate::http::server::{FromThisMachine, OverTls};
 
 const TOKEN_HEADER: &str = "x-pomona-session";
-const INVITATION_TTL: Duration = Duration::from_secs(120);
+const INVITATION_TTL: Duration = Duration::from_mins(2);
 const SESSION_TTL_S: u64 = 12 * 3600;
 /// A further session ends the oldest one.
 const MAX_SESSIONS: usize = 16;

@@ -148,8 +148,8 @@ fn without_default_tag<'a>(known: &impl Names, name: &'a str) -> &'a str {
 pub fn resolve_model<'a>(name: &str, models: &'a [ModelRecord]) -> Option<&'a ModelRecord> {
     let plain = |name: &str| {
         let name = name.to_lowercase();
-        let name = name.strip_suffix(DEFAULT_TAG).unwrap_or(&name);
-        name.strip_prefix("openai/").unwrap_or(name).replace(':', "-")
+        let name = name.trim_suffix(DEFAULT_TAG);
+        name.trim_prefix("openai/").replace(':', "-")
     };
     let name = plain(name);
     let matching = |is_match: &dyn Fn(&str) -> bool| -> Vec<&'a ModelRecord> {

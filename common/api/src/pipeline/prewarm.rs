@@ -23,7 +23,7 @@ const MIN_CHANGED_TOKENS: usize = 512;
 /// Most tokens that a template writes between an answer's text and the next question's.
 const TURN_MARK_TOKENS: usize = 48;
 /// Time limit for rendering a prompt and handing it over.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Bounds the conversations that a process holds for this.
 static PREPARING: Semaphore = Semaphore::const_new(limits::PREWARMS);

@@ -111,7 +111,7 @@ mod tests {
 
     const LONG: usize = 4_000_000;
     /// Only a failing test waits this long.
-    const HANG: Duration = Duration::from_secs(120);
+    const HANG: Duration = Duration::from_mins(2);
 
     /// Jobs that run until this is dropped.
     struct Blocked {

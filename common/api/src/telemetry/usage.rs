@@ -39,7 +39,7 @@ const MAX_QUEUED_RECORDS: usize = 1024;
 /// Interval at which an idle writer retries saving the counts of lost records.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait of a writer that has saved all: a full queue's loss may be counted after its last record.
-const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Log of usage. Clones share it.
 #[derive(Debug, Clone)]

@@ -1,5 +1,6 @@
 //! Lines of batch jobs: their class, their deferred usage, and which failures are retried.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -98,7 +99,7 @@ async fn uncommitted_lines_count_against_the_quota_until_they_are_dropped() {
     assert_eq!(backend.access().spent(KEY)[1], Default::default());
     assert_eq!(done(run_chat(&backend).await).status, 200);
     backend.access().learn(|ring| ring.keys.clear());
-    assert!(matches!(run_chat(&backend).await, LineOutcome::KeyInvalid));
+    assert_matches!(run_chat(&backend).await, LineOutcome::KeyInvalid);
 }
 
 #[tokio::test]

@@ -2,6 +2,8 @@
 
 mod seer;
 
+use std::assert_matches;
+
 use pomona_common::vision::is_image_id;
 use pomona_common::{BatchEndpoint, Request};
 use serde_json::{Value, json};
@@ -86,7 +88,7 @@ async fn every_protocol_shows_images_of_users_and_of_tools() {
     }
     let line = conversation(Protocol::Chat, Turn::Last, &url("a.png")).to_string();
     let outcome = run_line(&seer, None, BatchEndpoint::Chat, line.into()).await;
-    assert!(matches!(outcome, LineOutcome::Done(result) if result.status == 200));
+    assert_matches!(outcome, LineOutcome::Done(result) if result.status == 200);
     assert_images(&seer.take()[0], &["a.png"]);
 }
 

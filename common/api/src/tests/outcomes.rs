@@ -1,5 +1,6 @@
 //! Every request is counted once, by how it ended.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,6 +86,6 @@ async fn a_batch_line_that_runs_again_is_no_failure() {
 
     let outcome = run_line(&backend, None, BatchEndpoint::Chat, line.into()).await;
 
-    assert!(matches!(outcome, crate::LineOutcome::Retry { .. }), "{outcome:?}");
+    assert_matches!(outcome, crate::LineOutcome::Retry { .. });
     assert_eq!(counted(&backend), []);
 }

@@ -35,7 +35,7 @@ impl Nodes {
         let end = async {
             while !matches!(stream.events.recv().await.unwrap(), GenerationEvent::Finished { .. }) {}
         };
-        tokio::time::timeout(Duration::from_secs(60), end).await.is_ok()
+        tokio::time::timeout(Duration::from_mins(1), end).await.is_ok()
     }
 }
 

@@ -13,7 +13,7 @@ const LARGE_REQUEST_BYTES: usize = 16 * 1024;
 /// A token takes up to three bytes on the wire.
 const TOKEN_BYTES: usize = 3;
 /// Longest wait of a request for its turns on the line.
-const MAX_UPLOAD_TIME: Duration = Duration::from_secs(300);
+const MAX_UPLOAD_TIME: Duration = Duration::from_mins(5);
 /// Bytes in one timeout that show a moving backlog, and not a few control messages.
 const MIN_PROGRESS_BYTES: u64 = 16 * 1024;
 

@@ -13,7 +13,7 @@ use super::*;
 
 /// More than the window of a stream.
 const LARGE_BYTES: usize = 3 * limits::QUIC_STREAM_WINDOW as usize;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Offers `request` in a new session, and runs both ends of the call.
 async fn over_loopback<T>(

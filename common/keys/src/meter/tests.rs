@@ -1,5 +1,6 @@
 //! Limits, waits and batches.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use pomona_common::id::IdError;
@@ -62,7 +63,7 @@ fn tokens_are_reserved_then_charged_as_used() -> Result<(), IdError> {
             }
         }
     };
-    assert!(matches!(ask(&mut meter, 1001, 0), Err(Denied::TooMuch { needed: 1001, .. })));
+    assert_matches!(ask(&mut meter, 1001, 0), Err(Denied::TooMuch { needed: 1001, .. }));
     let take = |meter: &mut Meter, tokens, at_s| match ask(meter, tokens, at_s) {
         Ok(one) => {
             meter.end(one, tokens, at_s);
@@ -189,7 +190,7 @@ fn a_line_beyond_the_minute_runs_when_half_of_it_is_free() -> Result<(), IdError
     assert_eq!(run(2600, 1), Ok(()));
     assert_eq!(retry_after(&run(2600, 2)), Some(108));
     assert_eq!(run(2600, 110), Ok(()));
-    assert!(matches!(run(9001, 500), Err(Denied::TooMuch { .. })));
+    assert_matches!(run(9001, 500), Err(Denied::TooMuch { .. }));
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! The folder and its writer. The coordinator's tests cover transfers.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -78,7 +79,7 @@ async fn a_blob_that_fills_the_disk_is_refused_and_deleted() {
     let folder = BlobFolder::open(path.path(), small_disk).unwrap();
     let mut writer = BlobWriter::create(&folder).unwrap();
     let outcome = writer.append(&vec![0; 4 * limits::BLOB_CHUNK_BYTES]).await;
-    assert!(matches!(outcome, Err(BlobError::DiskFull)), "{outcome:?}");
+    assert_matches!(outcome, Err(BlobError::DiskFull));
     assert!(names(path.path()).is_empty());
     assert!(writer.seal().await.is_err(), "it has a gap");
 }
@@ -110,7 +111,7 @@ async fn a_blob_that_was_stored_again_survives_an_older_deletion() {
 async fn a_blob_stays_pinned_until_its_last_guard_has_lingered() {
     let path = tempfile::tempdir().unwrap();
     let folder = BlobFolder::open(path.path(), |_| None).unwrap();
-    let (blob, hour) = (store(&folder, b"a").await, Duration::from_secs(3600));
+    let (blob, hour) = (store(&folder, b"a").await, Duration::from_hours(1));
     let (first, mut second) = (folder.pin(blob, Duration::ZERO), folder.pin(blob, hour));
     drop(first);
     assert_eq!(folder.pinned(), [blob]);

@@ -24,7 +24,7 @@ use crate::public_key::generate_key;
 /// Files are compared by content, which also notices a replaced symbolic link.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Far below the validity, so that a new name or address is certified soon.
-const RENEW_AFTER: Duration = Duration::from_secs(3600);
+const RENEW_AFTER: Duration = Duration::from_hours(1);
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Failures with a shorter back-off are not logged: a starting node has no session yet.

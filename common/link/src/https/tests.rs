@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::public_key::generate_key;
 use crate::{Authority, Role};
 
 /// Longer than every interval and back-off. The tests' clock is paused.
-const A_WHILE: Duration = Duration::from_secs(60);
+const A_WHILE: Duration = Duration::from_mins(1);
 
 /// Connects in memory; `name` is only what the client verifies.
 async fn connect(tls: &Tls, root: &str, name: &'static str) -> Result<(), String> {
@@ -82,7 +83,7 @@ fn invalid_files_are_refused_with_their_cause() {
         assert!(error.contains(cause), "{error}");
     }
     let not_a_file = Certificates::read(folder.path(), folder.path());
-    assert!(matches!(not_a_file, Err(TlsError::Read { .. })));
+    assert_matches!(not_a_file, Err(TlsError::Read { .. }));
 }
 
 #[tokio::test(start_paused = true)]

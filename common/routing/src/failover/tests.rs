@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use pomona_common::protocol::generation::TokenLogprob;
 use pomona_common::{ClassReason, EncoderInput, Encoding, ModelDigests, RequestId, Task};
 use proptest::prelude::*;
@@ -105,7 +107,7 @@ proptest! {
 #[test]
 fn a_target_that_exceeds_max_tokens_is_abandoned() -> Result<(), pomona_common::id::IdError> {
     let mut relay = FailoverStream::new(request(3)?, 0, NodeId::from_bits(0));
-    assert!(matches!(relay.on_event(chunk(0, 2)), Next::Pass(_)));
+    assert_matches!(relay.on_event(chunk(0, 2)), Next::Pass(_));
     assert_eq!(relay.on_event(chunk(2, 2)), Next::Move);
     assert_eq!(relay.rest().resume.len(), 2);
     Ok(())
@@ -284,7 +286,7 @@ fn a_parked_request_moves_a_bounded_number_of_times() -> Result<(), pomona_commo
     relay.note_parking(&parked);
     relay.note_parking(&GenerationEvent::Granted);
     assert!(!relay.is_behind_model(), "it has a slot");
-    assert!(matches!(relay.leave_parking(), Next::Last(GenerationEvent::Failed(_))));
+    assert_matches!(relay.leave_parking(), Next::Last(GenerationEvent::Failed(_)));
     Ok(())
 }
 

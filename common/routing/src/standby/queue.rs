@@ -10,7 +10,7 @@ pub const IDLE_TIME: Duration = Duration::from_secs(50);
 /// Waiting turns, each with its prompt: 50 MB at 100,000 tokens. The oldest is dropped.
 pub(super) const MAX_WAITING: usize = 128;
 /// Longest wait of a turn: twice the longest transfer.
-pub(super) const MAX_WAIT: Duration = Duration::from_secs(3600);
+pub(super) const MAX_WAIT: Duration = Duration::from_hours(1);
 
 /// A finished turn, and the node that has its KV.
 #[derive(Debug, Clone, PartialEq)]

@@ -52,6 +52,8 @@ pub(crate) fn encode(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::protocol::control::TextBundle;
     use pomona_common::{EncoderSpec, ModelTask};
     use serde_json::{Map, Value, json};
@@ -134,9 +136,9 @@ mod tests {
             let cut = text.encode_pair(query, document, true).unwrap();
             assert_eq!((shown(&cut.ids), cut.is_cut), (expected, true));
             let refused = text.encode_pair(query, document, false);
-            assert!(matches!(refused, Err(InputError::TooLong { .. })));
+            assert_matches!(refused, Err(InputError::TooLong { .. }));
         }
         let without_room = text.encode_instructed_pair(Some("Find it, at length"), "q", "d", true);
-        assert!(matches!(without_room, Err(InputError::TooLong { .. })));
+        assert_matches!(without_room, Err(InputError::TooLong { .. }));
     }
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::sync::LazyLock;
 
 use serde_json::Map;
@@ -226,13 +227,13 @@ fn generation_tags_are_ignored() -> Result<(), TemplateError> {
 #[test]
 fn a_template_that_raises_refuses_the_conversation() {
     let refused = render("{{ raise_exception('roles must alternate') }}", &hello(), &[]);
-    assert!(matches!(refused, Err(TemplateError::Refused(why)) if why == "roles must alternate"));
+    assert_matches!(refused, Err(TemplateError::Refused(why)) if why == "roles must alternate");
 }
 
 #[test]
 fn an_endless_template_runs_out_of_fuel() {
     let source = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9999) %}x{% endfor %}{% endfor %}{% endfor %}";
-    assert!(matches!(render(source, &hello(), &[]), Err(TemplateError::OutOfFuel(_))));
+    assert_matches!(render(source, &hello(), &[]), Err(TemplateError::OutOfFuel(_)));
 }
 
 /// Whether the grammar of a typed answer, and that of strict tools, have a place for reasoning.

@@ -51,6 +51,8 @@ pub(super) fn forget_gone(state: &mut ClusterState) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::{ClusterId, KeyPrint, MachineRole, TokenVerifier};
 
     use super::*;
@@ -110,9 +112,9 @@ mod tests {
     #[test]
     fn coordinators_and_unknown_nodes_are_refused() {
         let (mut state, reply) = dial_token(Admits::Coordinator);
-        assert!(matches!(reply, Reply::Refused(_)));
+        assert_matches!(reply, Reply::Refused(_));
         let reply = set(&mut state, DialTarget::Node(NODE), Some(&address()));
-        assert!(matches!(reply, Reply::Refused(_)));
+        assert_matches!(reply, Reply::Refused(_));
         assert!(state.dials.is_empty());
     }
 }

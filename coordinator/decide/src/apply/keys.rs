@@ -125,6 +125,8 @@ pub(super) fn forget_entry(state: &mut ClusterState, ingress: IngressId) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::policy::spending::{Account, Amount, Spent};
     use pomona_common::{ClusterId, MachineRole, NodeId};
 
@@ -155,13 +157,13 @@ mod tests {
         let other = KeyId::from_bits(2);
         for bad in ["ci", "", "a\nb"] {
             let reply = make(&mut state, other, &record(bad));
-            assert!(matches!(reply, Reply::Refused(_)), "{bad:?}");
+            assert_matches!(reply, Reply::Refused(_), "{bad:?}");
         }
         assert_eq!(make(&mut state, other, &record("dev")), Reply::Done);
         assert_eq!(state.keys.find("dev"), Some(other));
         assert_eq!(state.keys.find(&other.to_string()), Some(other));
         assert_eq!(revoke(&mut state, other), Reply::Done);
-        assert!(matches!(revoke(&mut state, other), Reply::Refused(_)));
+        assert_matches!(revoke(&mut state, other), Reply::Refused(_));
     }
 
     #[test]
@@ -193,11 +195,11 @@ mod tests {
         assert_eq!(change(&mut state, KEY, &private, None), Reply::Done);
         let mut invalid = KeyTerms::default();
         invalid.limits.concurrency = Some(0);
-        assert!(matches!(change(&mut state, KEY, &invalid, Some(2000)), Reply::Refused(_)));
+        assert_matches!(change(&mut state, KEY, &invalid, Some(2000)), Reply::Refused(_));
         assert_eq!(state.keys.keys[&KEY].expires_s, Some(900));
 
         assert_eq!(revoke(&mut state, KEY), Reply::Done);
-        assert!(matches!(change(&mut state, KEY, &terms, Some(2000)), Reply::Refused(_)));
+        assert_matches!(change(&mut state, KEY, &terms, Some(2000)), Reply::Refused(_));
         assert!(state.keys.keys.is_empty());
     }
 

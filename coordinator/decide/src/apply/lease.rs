@@ -104,6 +104,8 @@ fn why_invalid(lease: Lease, now_s: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::{KeyPrint, TokenVerifier};
 
     use super::*;
@@ -148,7 +150,7 @@ mod tests {
         assert_eq!(apply(&mut prolonged, &evict), Reply::Unchanged);
         assert_eq!(apply(&mut state, &evict), Reply::Done);
         assert!(due(&state, 9_950).is_empty());
-        assert!(matches!(apply(&mut state, &set), Reply::Refused(_)), "not taken back");
+        assert_matches!(apply(&mut state, &set), Reply::Refused(_), "not taken back");
         let over = due(&state, 10_000);
         assert_eq!(over.len(), 1);
         assert_eq!(due(&state, 99_000), over, "a late leader dates the end alike");
@@ -188,7 +190,7 @@ mod tests {
         };
         let rented = Admits::Node(MachineRole::Rented);
         for refused in [open(Admits::Node(MachineRole::Rack), 90_000), open(rented, 400)] {
-            assert!(matches!(apply(&mut state, &refused), Reply::Refused(_)));
+            assert_matches!(apply(&mut state, &refused), Reply::Refused(_));
             assert!(state.tokens.is_empty(), "a token without its lease is not opened");
         }
         assert_eq!(apply(&mut state, &open(rented, 90_000)), Reply::Done);
@@ -209,7 +211,7 @@ mod tests {
         let mut state = rented();
         state.leases.of_nodes.insert(NODE, Lease::until(10_000, 600));
         let over = due(&state, 10_000);
-        assert!(matches!(over[..], [Command::EndLease { .. }]), "{over:?}");
+        assert_matches!(over[..], [Command::EndLease { .. }], "{over:?}");
 
         for lease in [Some(Lease::until(20_000, 600)), None] {
             let mut changed = state.clone();

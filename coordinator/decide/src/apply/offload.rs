@@ -57,6 +57,8 @@ pub(super) fn forget_node(state: &mut ClusterState, node: NodeId) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::{MachineRole, Shedding, Watts};
 
     use super::*;
@@ -78,7 +80,7 @@ mod tests {
         };
         assert_eq!(shed_work(&mut state, node, ShedLevel::Normal, &to(ShedLevel::Hold)), Reply::Done);
         let late = shed_work(&mut state, node, ShedLevel::Normal, &to(ShedLevel::Tighten));
-        assert!(matches!(late, Reply::Refused(_)), "two leaders decided at once");
+        assert_matches!(late, Reply::Refused(_), "two leaders decided at once");
         assert!(state.sheds(node));
         assert_eq!(shed_work(&mut state, node, ShedLevel::Hold, &to(ShedLevel::Normal)), Reply::Done);
         assert!(!state.sheds(node));

@@ -12,7 +12,7 @@ const SWAP_GROWTH_WINDOW: Duration = Duration::from_secs(30);
 const MB: f32 = 1e6;
 
 /// Time without batch work after which its pages in swap are cold.
-const SWAP_COLD_AFTER: Duration = Duration::from_secs(600);
+const SWAP_COLD_AFTER: Duration = Duration::from_mins(10);
 
 /// The swap of one node.
 #[derive(Debug, Clone, Default)]

@@ -8,7 +8,7 @@ use pomona_common::quantile::nearest_rank;
 use pomona_common::{Class, ModelName, Slo};
 
 /// Time for which answers count.
-pub(super) const ANSWER_WINDOW: Duration = Duration::from_secs(300);
+pub(super) const ANSWER_WINDOW: Duration = Duration::from_mins(5);
 /// Answers of similar length that are needed to tell their tail.
 pub(super) const MIN_ANSWERS: usize = 20;
 /// Limit on answers that are kept per node.

@@ -1,5 +1,6 @@
 mod short_batch;
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use pomona_common::machine::gate_counters::{FirstToken, GateCounters, Speeds};
@@ -332,7 +333,7 @@ fn ticket_opens_when_all_models_are_interactive() {
     let gates = &world.state.gates;
     assert!(!gates.relocates(NODE, &model("small"), world.now_s));
     let tickets: Vec<_> = world.state.gates.tickets.iter().map(|ticket| &ticket.text).collect();
-    assert!(matches!(&tickets[..], [text] if text.contains("laptop-3")), "{tickets:?}");
+    assert_matches!(&tickets[..], [text] if text.contains("laptop-3"), "{tickets:?}");
 }
 
 #[test]
@@ -480,7 +481,7 @@ fn leader_change_does_not_repeat_a_gate_transition() {
     world.run(610);
     let transition = world.state.gates.transitions[0].clone();
     let again = Command::PassGate(Box::new(transition));
-    assert!(matches!(apply(&mut world.state, &again), Reply::Refused(_)));
+    assert_matches!(apply(&mut world.state, &again), Reply::Refused(_));
 }
 
 /// The comfort and residency gates as the table of docs/reference/thresholds.md says it, over a whole history: passed for so long

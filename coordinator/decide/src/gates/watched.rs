@@ -21,17 +21,17 @@ use crate::state::ClusterState;
 /// After a longer gap between two looks, a node counts as not watched meanwhile.
 const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(2);
 /// Time after an interactive answer for which its model counts as used by a person.
-const PERSONAL_USE_WINDOW: Duration = Duration::from_secs(3600);
+const PERSONAL_USE_WINDOW: Duration = Duration::from_hours(1);
 /// Time for which a coordinator watches a node before it tells which models no person uses there.
-const MIN_OBSERVATION_TIME: Duration = Duration::from_secs(300);
+const MIN_OBSERVATION_TIME: Duration = Duration::from_mins(5);
 /// Time without batch work after which late answers have another cause.
-const BATCH_BLAME_TIMEOUT: Duration = Duration::from_secs(300);
+const BATCH_BLAME_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time for which they are then no reason to hold it.
-const BATCH_EXEMPTION_TIME: Duration = Duration::from_secs(3600);
+const BATCH_EXEMPTION_TIME: Duration = Duration::from_hours(1);
 /// Time after which answers that stay slow although batch is small have another cause: twice their window.
-const THROTTLE_TRIAL_TIME: Duration = Duration::from_secs(600);
+const THROTTLE_TRIAL_TIME: Duration = Duration::from_mins(10);
 /// Time after the last batch work for which late answers are a reason to hold it.
-const RECENT_BATCH_WINDOW: Duration = Duration::from_secs(60);
+const RECENT_BATCH_WINDOW: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct GateTracker {

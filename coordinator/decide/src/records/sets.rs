@@ -82,6 +82,8 @@ impl<T: Versioned> Sets<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::Fallbacks;
 
     use super::*;
@@ -97,7 +99,7 @@ mod tests {
         assert_eq!(sets.add(&made(1)), Reply::Unchanged);
         let other = Revision { at_s: 7, ..made(1) };
         for bad in [other, made(3)] {
-            assert!(matches!(sets.add(&bad), Reply::Refused(why) if why.contains("version 1")));
+            assert_matches!(sets.add(&bad), Reply::Refused(why) if why.contains("version 1"));
         }
         for version in 2..40 {
             assert_eq!(sets.add(&made(version)), Reply::Done);

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use pomona_common::ModelDigests;
 
 use super::*;
@@ -105,7 +107,7 @@ fn only_an_operator_proposes_and_only_against_the_catalogues_version() {
     assert_eq!((world.proposed(), world.copied_to()), (None, vec![]));
     world.stage(OPERATOR, version(2, &[7]), None);
     assert_eq!(world.proposed(), None);
-    assert!(matches!(world.update(version(2, &[7])), Reply::Refused(_)));
+    assert_matches!(world.update(version(2, &[7])), Reply::Refused(_));
     world.stage(OPERATOR, version(3, &[1]), None);
     assert_eq!((world.proposed(), world.copied_to()), (Some(3), vec![MINI, LAPTOP]));
 }
@@ -162,8 +164,8 @@ fn a_full_disk_or_unknown_versions_stops_the_update() {
     world.node(MINI).disk_free = Some(17 << 30);
     world.node(LAPTOP).versions.clear();
     let holders = world.updates().holders(&new);
-    assert!(matches!(&holders[&MINI], HolderStage::Failed(why) if why.contains("disk")));
-    assert!(matches!(&holders[&LAPTOP], HolderStage::Blocked(why) if why.contains("not reported")));
+    assert_matches!(&holders[&MINI], HolderStage::Failed(why) if why.contains("disk"));
+    assert_matches!(&holders[&LAPTOP], HolderStage::Blocked(why) if why.contains("not reported"));
     assert!(!world.updates().is_ready(&new));
     assert_eq!(world.copied_to(), []);
 }

@@ -1,5 +1,7 @@
 //! Copies that a node requests for itself, and those that it prunes.
 
+use std::assert_matches;
+
 use pomona_decide::planner::{
     Kept, PRUNE_ACTION, Rejected, admit_own_copy, claim_detail, latest_claim, spare_copy,
 };
@@ -60,9 +62,9 @@ fn an_own_copy_respects_pools_disk_and_memory() {
     let racks = ModelPolicy { pools: [Rack].into(), ..ModelPolicy::default() };
     assert_eq!(admitted(|world| world.policy(0, racks)), Err(Rejected::OtherPool(Laptop)));
     let full = admitted(|world| laptop(world).disk_free = Some(6 * GIB));
-    assert!(matches!(full, Err(Rejected::NoDisk { .. })), "{full:?}");
+    assert_matches!(full, Err(Rejected::NoDisk { .. }));
     let small = admitted(|world| laptop(world).memory_total = Some(6 * GIB));
-    assert!(matches!(small, Err(Rejected::TooLarge { .. })), "{small:?}");
+    assert_matches!(small, Err(Rejected::TooLarge { .. }));
     let alone = admitted(|world| world.inventory.retain(|id, _| *id == node(2)));
     assert_eq!(alone, Err(Rejected::NotStored));
 }

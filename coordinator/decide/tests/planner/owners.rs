@@ -1,5 +1,7 @@
 //! Nodes whose owners decline other people's requests.
 
+use std::assert_matches;
+
 use pomona_common::Request;
 use pomona_decide::planner::{Kept, Switch, spare_copy};
 use pomona_decide::{LastCopy, Readiness, TeamOffer, last_copies_on, readiness};
@@ -84,7 +86,7 @@ fn a_declining_replica_is_a_place_only_for_its_owner() {
     world.settle();
 
     let mut request = Request::new(name(1));
-    assert!(matches!(world.switch(&request, None), Some(Switch::Step(_))));
+    assert_matches!(world.switch(&request, None), Some(Switch::Step(_)));
     request.hints.origin = Some(node(LAPTOP));
     assert_eq!(world.switch(&request, Some(LAPTOP)), None);
 }

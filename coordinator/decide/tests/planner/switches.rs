@@ -1,5 +1,7 @@
 //! Requests whose model fits only in place of others.
 
+use std::assert_matches;
+
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::{Class, ClassReason, Request};
 use pomona_decide::planner::{Switch, has_other_place, switch};
@@ -35,7 +37,7 @@ impl World {
 
     fn assert_refused(&self, request: &Request, own: Option<usize>, part: &str) {
         let found = self.switch(request, own);
-        assert!(matches!(&found, Some(Switch::Refused(why)) if why.contains(part)), "{found:?}");
+        assert_matches!(&found, Some(Switch::Refused(why)) if why.contains(part));
     }
 
     /// Has a node report the use of its one loaded model.
@@ -129,7 +131,7 @@ fn used_by(class: Option<Class>) -> World {
 #[test]
 fn a_line_evicts_a_model_of_batch_work_but_none_that_people_use_on_the_node() {
     for user in [None, Some(Class::Batch)] {
-        assert!(matches!(used_by(user).switch(&job_line(), None), Some(Switch::Step(_))), "{user:?}");
+        assert_matches!(used_by(user).switch(&job_line(), None), Some(Switch::Step(_)), "{user:?}");
     }
     for user in [Class::Interactive, Class::Background] {
         used_by(Some(user)).assert_refused(&job_line(), None, "is in use");
@@ -184,7 +186,7 @@ fn a_replica_that_the_request_may_not_use_prevents_no_switch() {
     let mut request = Request::new(name(1));
     assert_eq!(world.switch(&request, None), None);
     request.hints.excluded = vec![node(2)];
-    assert!(matches!(world.switch(&request, None), Some(Switch::Step(_))));
+    assert_matches!(world.switch(&request, None), Some(Switch::Step(_)));
 }
 
 #[test]
@@ -197,7 +199,7 @@ fn a_request_waits_for_a_model_that_a_more_urgent_class_uses() {
             if user.is_some_and(|user| user < class) {
                 assert_eq!(found, Switch::Wait(node(1)))
             } else {
-                assert!(matches!(found, Switch::Step(_)), "{user:?} {class}: {found:?}")
+                assert_matches!(found, Switch::Step(_), "{user:?} {class}: {found:?}")
             }
         }
     }

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 /// A day of March 2027, when December is the fourth newest month.
@@ -52,7 +54,7 @@ fn at_the_limit_new_records_are_taken_and_the_oldest_month_keeps_its_sums() {
     assert_eq!(december(&numbered(root.path(), 1)), Summary { is_compacted: true, ..before });
     let found = single_requests(&ledger);
     assert_eq!(found.requests.len(), 5);
-    assert!(matches!(&found.incomplete[..], [why] if why.contains("only the sums of 2026-12")));
+    assert_matches!(&found.incomplete[..], [why] if why.contains("only the sums of 2026-12"));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::admin::Admin;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Each attempt reads a whole month.
-const RETRY_DELAY: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_mins(10);
 
 pub(in crate::admin) async fn run(admin: Admin) {
     loop {

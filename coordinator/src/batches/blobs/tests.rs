@@ -1,5 +1,6 @@
 //! Copies, repair and deletion over real sessions. The tests play the nodes, and start each of the leader's rounds.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -203,7 +204,7 @@ async fn a_blob_opens_while_any_holder_has_it_intact() {
     assert!(away.contains("mini: it is not connected"), "{away}");
     let _restarted = cluster.connect(1, |_| None).await;
     let lost = cluster.blobs.open(&blob).await;
-    assert!(matches!(lost, Err(BlobError::Lost)), "{lost:?}");
+    assert_matches!(lost, Err(BlobError::Lost));
     assert_eq!(cluster.files(), [0, 0, 0]);
     cluster.blobs.replica.stop().await;
 }
@@ -247,7 +248,7 @@ async fn coordinators_exchange_blobs_on_their_raft_session() {
     assert_eq!(cluster.files(), [0, 1, 0]);
     let wrong = BlobRef { bytes: 9, ..blob };
     let refusal = client.put(wrong, other.read(blob).await.unwrap().unwrap()).await;
-    assert!(matches!(refusal, Err(TransferError::Damaged)), "{refusal:?}");
+    assert_matches!(refusal, Err(TransferError::Damaged));
     assert_eq!(cluster.files(), [0, 1, 0]);
     client.put(blob, fetched).await.unwrap();
     assert!(read(cluster.blobs.open(&blob).await.unwrap()) == content);
@@ -311,10 +312,10 @@ async fn a_blob_is_not_lost_while_its_holder_awaits_a_new_approval() {
 
     cluster.write(Command::DoubtNode(node)).await;
     let away = cluster.blobs.open(&blob).await;
-    assert!(matches!(away, Err(BlobError::Unavailable(_))), "{away:?}");
+    assert_matches!(away, Err(BlobError::Unavailable(_)));
 
     cluster.write(Command::RevokeNode { node, now_s: 1 }).await;
     let lost = cluster.blobs.open(&blob).await;
-    assert!(matches!(lost, Err(BlobError::Lost)), "{lost:?}");
+    assert_matches!(lost, Err(BlobError::Lost));
     cluster.blobs.replica.stop().await;
 }

@@ -15,7 +15,7 @@ use super::placement::{Fate, InUse, Member, RepairStep, Survey, fate, members, r
 /// Interval between checks whether blobs or holders have changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest time between rounds: an abandoned upload and a damaged copy change nothing that is polled.
-const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_ROUND_INTERVAL: Duration = Duration::from_mins(1);
 /// A round begins no repair after this time, so that deletions do not wait for many large copies.
 const REPAIR_TIME: Duration = Duration::from_secs(5);
 

@@ -34,7 +34,7 @@ use crate::dispatch::REPLICA_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 /// A limit per minute has room again within this time.
-const MINUTE_WINDOWS: Duration = Duration::from_secs(120);
+const MINUTE_WINDOWS: Duration = Duration::from_mins(2);
 /// HTTP status of a prompt that exceeds a context.
 const REFUSED_STATUS: u16 = 400;
 /// A byte of a request takes about this many times the memory of a byte of a response.

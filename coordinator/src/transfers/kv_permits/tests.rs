@@ -1,5 +1,6 @@
 //! Permits and the relay over real sessions. The tests play the nodes.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,7 +82,7 @@ async fn a_rented_node_gets_one_kv_permit_for_a_request_while_it_runs() {
 
     let state = state_with_target(MachineRole::Laptop, &dispatched);
     let at_own_endpoint = verdict(&state, &sessions, TARGET, request).await;
-    assert!(matches!(at_own_endpoint, KvVerdict::Granted { .. }), "{at_own_endpoint:?}");
+    assert_matches!(at_own_endpoint, KvVerdict::Granted { .. });
 }
 
 #[tokio::test]

@@ -94,7 +94,7 @@ fn an_unavailable_sensor_gives_no_energy_unless_it_fails_only_briefly() {
 
 #[test]
 fn a_sleep_that_the_clock_counts_is_not_booked() {
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     for is_read_after_waking in [false, true] {
         let mut meter = EnergyMeter::default();
         meter.note_reading(Some(50.0), Duration::ZERO);

@@ -9,7 +9,7 @@ use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
 const SLOW_PERCENT: u32 = 50;
 const RECOVERED_PERCENT: u32 = 60;
 /// Time for which a verdict outlasts its steps. A slow engine gets little work, and so measures little.
-const VERDICT_TTL: Duration = Duration::from_secs(600);
+const VERDICT_TTL: Duration = Duration::from_mins(10);
 /// Time for which an excuse outlasts its cause: the engine averages over 30 s, and probes are late.
 const EXCUSE_TTL: Duration = Duration::from_secs(45);
 

@@ -10,7 +10,7 @@ use super::{Pacer, Warmth};
 /// Lowest pace, percent, whatever the machine draws.
 const MIN_AGENT_PACE: u32 = 20;
 /// Time without agents for which their pace is kept. It outlasts most tool calls.
-const PACE_MEMORY: Duration = Duration::from_secs(60);
+const PACE_MEMORY: Duration = Duration::from_mins(1);
 
 /// Whether the pace of agents applies to a request. Servers of other programs cannot be paced.
 pub fn is_agent(request: &Request) -> bool {

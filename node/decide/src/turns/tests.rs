@@ -4,7 +4,7 @@ mod jobs;
 use super::*;
 
 const STEP: Duration = Duration::from_millis(100);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

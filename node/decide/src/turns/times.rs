@@ -11,7 +11,7 @@ use super::request_kind::Source;
 const TURN_PER_LOAD: u32 = 3;
 const MIN_TURN: Duration = Duration::from_secs(5);
 /// With a load and a long answer, a waiting request stays well within the default progress timeout.
-const MAX_TURN: Duration = Duration::from_secs(180);
+const MAX_TURN: Duration = Duration::from_mins(3);
 /// No person waits while two jobs take turns, so their loads take at most an eleventh of the time.
 const JOB_TURN_PER_LOAD: u32 = 10;
 /// Half of batch's default progress timeout.

@@ -23,7 +23,7 @@ const DELAY: Duration = Duration::from_millis(50);
 const TOKEN_DELAY: Duration = Duration::from_micros(500);
 /// The same for a path that stalls or hangs.
 const STALL: Duration = Duration::from_secs(10);
-const HANG: Duration = Duration::from_secs(600);
+const HANG: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Emulation {

@@ -2,6 +2,7 @@
 //! (`backend/metal/scaled_dot_product_attention.cpp`). Shapes and strides are the same on every back end, so these tests
 //! run without a Mac. The rules of this version were read from its library's machine code.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mlx_rs::Array;
@@ -121,7 +122,7 @@ fn short_drafts_stay_within_decode_attention() {
 fn steps_of_6_to_8_tokens_have_no_mask_array() {
     for len in 6..=8 {
         let (_, mask) = attention_inputs(&config(24, 4, 256), &[4000], len);
-        assert!(matches!(mask, Mask::Causal), "{len}");
+        assert_matches!(mask, Mask::Causal, "{len}");
     }
 }
 
@@ -145,7 +146,7 @@ fn long_drafts_copy_neither_keys_nor_values() {
         // A view has the strides of its slab.
         let is_view = |view: &Array| view.strides()[1] == 8448 * 256;
         assert!(views.iter().all(|view| is_dense(view) && is_view(view)), "{len}");
-        assert!(matches!(mask, Mask::Causal), "{len}");
+        assert_matches!(mask, Mask::Causal, "{len}");
     }
 }
 

@@ -77,6 +77,7 @@ fn forward(frames: impl IntoIterator<Item = Result<EngineCommand, WireError>>, i
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::mpsc::sync_channel;
 
     use pomona_common::GenerationEvent;
@@ -104,6 +105,6 @@ mod tests {
         let failed =
             EngineEvent::Sequence { sequence: 7, event: GenerationEvent::Failed(Failure::EngineLost) };
         assert_eq!(events[1], failed);
-        assert!(matches!(events.last(), Some(EngineEvent::Steadiness(_))), "{events:?}");
+        assert_matches!(events.last(), Some(EngineEvent::Steadiness(_)), "{events:?}");
     }
 }

@@ -28,7 +28,7 @@ use job::{Job, Memory, Owner, Readers, ResidentTower};
 use needs::Needs;
 
 /// Time without an image after which a tower is freed: longer than an agent takes between two screenshots.
-const TOWER_IDLE_TIME: Duration = Duration::from_secs(120);
+const TOWER_IDLE_TIME: Duration = Duration::from_mins(2);
 /// Sleep while a file is being read.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 

@@ -166,7 +166,7 @@ mod tests {
         let write = |name: &str, text: &str| fs::write(folder.path().join(name), text);
         write("JetsamEvent-2026-11-20-101112.ips", JETSAM)?;
         write("Safari-2026-11-20-101112.ips", JETSAM)?;
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         let (before, after) = (SystemTime::now() - hour, SystemTime::now() + hour);
         let find = |since| find(folder.path(), (812, ENGINE), BOOT, since);
         assert!(find(before)?.is_some());

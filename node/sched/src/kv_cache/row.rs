@@ -39,11 +39,11 @@ const MAX_PADDING: u32 = 64;
 /// Time for which a cached row stays unexpired after its last use, if the row is long or its conversation has had a
 /// follow-up turn. This keeps an editor's code completions, which arrive every second, from evicting a conversation
 /// while the user reads the answer.
-pub(crate) const CONVERSATION_LIFETIME: Duration = Duration::from_secs(600);
+pub(crate) const CONVERSATION_LIFETIME: Duration = Duration::from_mins(10);
 /// Time after its last use for which a cached chat is protected from eviction by batch sequences beyond
 /// `GUARANTEED_BATCH_SLOTS`. A long chat that is not on disk stays protected afterwards. Without a time limit, the
 /// day's chats would hold the memory all night and keep batch jobs from running more sequences.
-const CHAT_PROTECTION: Duration = Duration::from_secs(3600);
+const CHAT_PROTECTION: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Clone)]
 pub(super) struct Row {

@@ -24,7 +24,7 @@ use crate::scheduler::{batch_room, prefixes, sharing, surplus};
 use crate::sequence::{AwaitedPrefix, Phase, RESUMED_QUEUE_KEY, Sequence, SequenceId};
 
 /// Queue timeout of a long prompt that waits for KV memory. A running generation can hold that memory for many minutes.
-const MAX_MEMORY_WAIT: Duration = Duration::from_secs(3600);
+const MAX_MEMORY_WAIT: Duration = Duration::from_hours(1);
 /// Once this many agent requests with short rows are running, further ones must leave KV memory free for an editor
 /// request. Below this number, no memory is held back.
 const MIN_CROWD: usize = 2;

@@ -11,7 +11,7 @@ use super::Scheduler;
 use crate::sequence::Sequence;
 
 /// Throttling is suspended this long before a queued request would time out, so that throttling causes no timeouts.
-const QUEUE_MARGIN: Duration = Duration::from_secs(60);
+const QUEUE_MARGIN: Duration = Duration::from_mins(1);
 
 impl Scheduler {
     /// Limits the steps of agent requests to this percentage of the time. Background and batch work does not fill the

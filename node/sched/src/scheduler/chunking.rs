@@ -19,7 +19,7 @@ use crate::tier::Tier;
 
 /// After an editor request has competed with another request, prefill chunks stay small for this long, so that the next
 /// editor request does not wait behind a large chunk.
-const CONTENTION_MEMORY: Duration = Duration::from_secs(60);
+const CONTENTION_MEMORY: Duration = Duration::from_mins(1);
 /// Maximum chunk size in pipeline-parallel prefill. Small chunks shorten the bubbles at the pipeline's start and end.
 pub const MAX_STAGE_CHUNK: u32 = 512;
 /// A limit on queries per attention kernel launch also shrinks the whole chunk, because the chunk's weight matmuls are

@@ -21,7 +21,7 @@ use deferred::Deferred;
 
 /// Maximum time that a prompt waits for disk saves before it evicts unsaved KV. Enough to write 7 GB at an eighth of an
 /// SSD's speed.
-const MAX_SAVE_WAIT: Duration = Duration::from_secs(60);
+const MAX_SAVE_WAIT: Duration = Duration::from_mins(1);
 /// If disk saves make no progress for this long, waiting prompts may evict KV that is not saved yet.
 const MAX_SAVE_STALL: Duration = Duration::from_secs(10);
 

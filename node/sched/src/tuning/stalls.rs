@@ -26,7 +26,7 @@ const FORGIVING_STEPS: u32 = 1000;
 /// Once this long has passed since a variant's last strike, a single normal step cancels all its strikes, since the
 /// apparent stalls may have been pauses of the whole machine. The normal step is required because a rarely used variant
 /// may stall every time that it runs.
-const FORGIVING_TIME: Duration = Duration::from_secs(600);
+const FORGIVING_TIME: Duration = Duration::from_mins(10);
 
 /// Computes the duration above which a step with these `rows` counts as slow, by scaling the `measured` reference step.
 /// `context_unit` is the context length at which attention costs as much as the weight matrix products.

@@ -129,7 +129,7 @@ fn followers_neither_expire_nor_fill_the_queue() {
         world.scheduler.admit(world.now);
     }
     while world.prefilled < u64::from(SYSTEM) {
-        assert!(world.now < Duration::from_secs(3600));
+        assert!(world.now < Duration::from_hours(1));
         world.step(false);
         world.now += Duration::from_secs(20);
         assert!(world.scheduler.expire(world.now).is_empty());

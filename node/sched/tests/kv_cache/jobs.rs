@@ -51,7 +51,7 @@ fn fixed_text_is_prefilled_once_also_when_it_is_short() {
             submit_lines(&mut world, 48, fixed, 3);
             world.finish_all();
             // The job goes on after a pause, with nothing left running.
-            world.now += Duration::from_secs(60);
+            world.now += Duration::from_mins(1);
             submit_lines(&mut world, 5, fixed, 3);
             world.finish_all();
 

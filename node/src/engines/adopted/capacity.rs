@@ -63,7 +63,7 @@ pub(super) async fn is_macmlx(client: &Client) -> bool {
 /// A path beside the server's `/v1`.
 pub(super) fn below_root(client: &Client, path: &str) -> String {
     let base = &client.address().base;
-    format!("{}{path}", base.strip_suffix("/v1").unwrap_or(base))
+    format!("{}{path}", base.trim_suffix("/v1"))
 }
 
 fn count(value: &Value) -> Option<u32> {

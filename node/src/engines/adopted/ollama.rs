@@ -22,7 +22,7 @@ pub fn cluster_name(there: &str) -> String {
     if !there.contains(':') {
         return there.to_owned();
     }
-    let name = there.strip_suffix(DEFAULT_TAG).unwrap_or(there);
+    let name = there.trim_suffix(DEFAULT_TAG);
     let parts: Vec<&str> = name.split('/').collect();
     parts[parts.len().saturating_sub(2)..].join("/").replace(':', "-")
 }
@@ -30,7 +30,7 @@ pub fn cluster_name(there: &str) -> String {
 /// The port of `OLLAMA_HOST`, if that names this machine.
 pub fn local_port(host: &str) -> Option<u16> {
     let host = host.trim();
-    let authority = host.strip_prefix("http://").unwrap_or(host).split('/').next()?;
+    let authority = host.trim_prefix("http://").split('/').next()?;
     let (name, port) = match authority.rsplit_once(':') {
         Some((name, port)) if !authority.ends_with(']') => (name, port.parse().ok()?),
         _ => (authority, DEFAULT_PORT),

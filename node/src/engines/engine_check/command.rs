@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{ChildStdout, Command};
 
 /// A healthy engine answers `info` sooner, also on a busy machine.
-const INFO_TIMEOUT: Duration = Duration::from_secs(60);
+const INFO_TIMEOUT: Duration = Duration::from_mins(1);
 /// Exit status of clap for arguments that it does not know.
 const EXIT_USAGE: i32 = 2;
 /// Characters of the engine's message that are kept.
@@ -125,11 +125,11 @@ impl Form {
     /// Time after which the test is ended. A person waits for the full form, so it does not outlast CUDA's compiling.
     pub fn timeout(self, engine: &EngineInfo) -> Duration {
         match self {
-            Self::Short if engine.compiles_slowly() => Duration::from_secs(360),
+            Self::Short if engine.compiles_slowly() => Duration::from_mins(6),
             Self::Short => Duration::from_secs(30),
             // Metal builds a pipeline for each kernel at its first use, and a new Mac has none in its shader cache.
-            Self::Full if engine.backend == "metal" => Duration::from_secs(600),
-            Self::Full => Duration::from_secs(180),
+            Self::Full if engine.backend == "metal" => Duration::from_mins(10),
+            Self::Full => Duration::from_mins(3),
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::store::Store;
 /// Interval between checks for expired keys. A timer for the next expiry would stand still while the machine sleeps.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between sweeps without a change, for old blocks and for writes that were under way during the last one.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Debug)]
 pub(crate) struct Keeper {
@@ -193,7 +193,7 @@ mod tests {
     async fn expect_scopes(settings: &mut watch::Receiver<Option<DiskCacheSettings>>, scopes: &[u64]) {
         let has_them =
             |now: &Option<DiskCacheSettings>| now.as_ref().is_some_and(|now| now.scopes.iter().eq(scopes));
-        let found = tokio::time::timeout(Duration::from_secs(60), settings.wait_for(has_them)).await;
+        let found = tokio::time::timeout(Duration::from_mins(1), settings.wait_for(has_them)).await;
         assert!(found.is_ok_and(|found| found.is_ok()), "{scopes:?}");
     }
 

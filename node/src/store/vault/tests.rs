@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 /// A stand-in for `hdiutil`: an image is a file with its key, and opens with that one only. What it
@@ -64,7 +66,7 @@ fn volume_is_created_once_and_absorbs_plaintext_models() -> io::Result<()> {
     assert!(other.begin());
     other.open(&StoreKey([8; 32]));
     let failed = other.state();
-    assert!(matches!(&failed, State::Failed(why) if why.contains("Authentication error")), "{failed:?}");
+    assert_matches!(&failed, State::Failed(why) if why.contains("Authentication error"));
     Ok(())
 }
 
@@ -86,7 +88,7 @@ fn an_ejected_volume_is_not_open_and_is_attached_again_until_it_is_closed() -> i
     assert_eq!(vault.begin_again(now), None, "an attempt runs");
 
     vault.open(&StoreKey([8; 32]));
-    assert!(matches!(vault.state(), State::Failed(_)));
+    assert_matches!(vault.state(), State::Failed(_));
     assert_eq!(vault.begin_again(now), None, "too soon");
     assert_eq!(vault.begin_again(now + REATTACH_INTERVAL).as_ref(), Some(&key));
     vault.open(&key);

@@ -17,7 +17,7 @@ use crate::supervisor::process::EngineProcess;
 use crate::supervisor::view::EngineView;
 
 /// Time after a failed load for which the model displaces no other. The cause may pass, such as a lack of memory.
-const FAILURE_MEMORY: Duration = Duration::from_secs(300);
+const FAILURE_MEMORY: Duration = Duration::from_mins(5);
 
 pub(super) struct Loads {
     store: Store,

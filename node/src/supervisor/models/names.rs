@@ -81,6 +81,8 @@ impl EngineNames {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::machine::capacity::EngineCapacity;
 
     use super::*;
@@ -96,7 +98,7 @@ mod tests {
             });
             names.translate_event(&mut event);
             let expected = BTreeMap::from([(model.clone(), serving_context), (other.clone(), 3)]);
-            assert!(matches!(event, EngineEvent::Capacity(capacity) if capacity.contexts == expected));
+            assert_matches!(event, EngineEvent::Capacity(capacity) if capacity.contexts == expected);
             names.exchange(&model);
         }
     }

@@ -11,7 +11,7 @@ use pomona_common::{ModelName, limits};
 use crate::pull::partial_downloads;
 use crate::store::{exists_as_spelt, fetch_folder};
 
-pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The copies of models that are not `listed`, and the unwanted ones that have stood still for a day.
 pub(super) fn abandoned_copies(

@@ -8,7 +8,7 @@ use crate::weights::error::FetchError;
 
 /// First and longest wait before a model is tried again.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
-const MAX_BACKOFF: Duration = Duration::from_secs(120);
+const MAX_BACKOFF: Duration = Duration::from_mins(2);
 /// Longest wait after an interruption: a try costs only a handshake.
 const MAX_INTERRUPTED_BACKOFF: Duration = Duration::from_secs(10);
 /// Partial fetches from the named nodes before other sources are tried.
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
     use crate::weights::error::SourceFault;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn outage() -> FetchError {
         FetchError::NoSource("m".into(), SourceFault::interruption("timed out"))

@@ -50,7 +50,7 @@ fn pairs(tensors: &BTreeMap<String, TensorInfo>, is_peft: bool) -> Result<BTreeM
                 "adapters on experts are not applied, as in `{name}`: train only the other layers, or {MERGE}"
             ));
         }
-        let own = name.strip_prefix(start).unwrap_or(name);
+        let own = name.trim_prefix(start);
         let found = ends.iter().enumerate().find_map(|(nth, end)| Some((own.strip_suffix(end)?, nth)));
         let Some((layer, nth)) = found else {
             return Err(format!("tensor `{name}` is not part of a plain LoRA of a linear layer: {MERGE}"));

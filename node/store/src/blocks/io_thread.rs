@@ -20,7 +20,7 @@ use super::seal::{Miss, SealKey, TRAILER_BYTES};
 use super::state::{Job, Reply, Shared, State, Validator};
 
 /// Time between two checks of age and free disk. Long, so that an idle laptop is rarely woken.
-const TRIM_INTERVAL: Duration = Duration::from_secs(600);
+const TRIM_INTERVAL: Duration = Duration::from_mins(10);
 /// A folder's modification time may stay the same across changes that are closer than this.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 

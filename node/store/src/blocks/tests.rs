@@ -19,7 +19,7 @@ use super::{
     retain_scopes, retain_weights, scopes, summarize,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const DAY: Duration = Duration::from_hours(24);
 const GIB: u64 = 1 << 30;
 const PAYLOAD_BYTES: usize = 1000;

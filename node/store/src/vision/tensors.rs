@@ -14,7 +14,7 @@ const FLOATS: [&str; 3] = ["F16", "BF16", "F32"];
 
 /// The name that a tensor of a tower or projector has in a [`TowerConfig`]; `None` for other tensors.
 pub fn tensor_name(stored: &str) -> Option<String> {
-    let name = stored.strip_prefix("model.").unwrap_or(stored);
+    let name = stored.trim_prefix("model.");
     match TOWER_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)) {
         Some(rest) => Some(format!("vision_tower.{rest}")),
         None => {

@@ -18,7 +18,7 @@ use crate::model;
 const BLAS_THREADS: (&str, &str) = ("OPENBLAS_NUM_THREADS", "1");
 
 /// Only a prewarming that never comes reaches this.
-const PREWARMING_TIMEOUT: Duration = Duration::from_secs(600);
+const PREWARMING_TIMEOUT: Duration = Duration::from_mins(10);
 
 pub(super) struct Pomona {
     port: u16,

@@ -30,7 +30,7 @@ const WARM_UP_ANSWER_TOKENS: usize = 8;
 /// More than Gemma's sliding window.
 const LOGITS_PROMPT_TOKENS: usize = 1200;
 /// Covers loading the weights and compiling kernels, which takes CUDA over a minute for each quantised one.
-const START_TIMEOUT: Duration = Duration::from_secs(360);
+const START_TIMEOUT: Duration = Duration::from_mins(6);
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(40);
 const DECODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// `mlx_lm.server` gets this many times as long for a prompt: on an H200 it prefills recurrent layers at 390 tok/s.

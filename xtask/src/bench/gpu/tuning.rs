@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn write_record(state: &Path, pending: &[&str]) {
         let record = json!({

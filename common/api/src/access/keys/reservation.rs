@@ -131,6 +131,8 @@ impl Drop for KeyReservation {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pomona_common::KeyId;
     use pomona_common::policy::key::{KeyHash, KeyLimits, KeyTerms};
 
@@ -159,11 +161,11 @@ mod tests {
             (0..59).for_each(|_| reservation.took(1));
             reservation.took(1);
         }
-        assert!(matches!(access.begin(&caller, &model), Err(Denied::Limited { .. })));
+        assert_matches!(access.begin(&caller, &model), Err(Denied::Limited { .. }));
         drop(first);
         let second = access.begin(&caller, &model)?;
         let reservation = second.as_ref().ok_or(Denied::Missing)?;
-        assert!(matches!(reservation.reserve(41), Err(Denied::Limited { .. })));
+        assert_matches!(reservation.reserve(41), Err(Denied::Limited { .. }));
         reservation.reserve(40)?;
         let spent = access.batch().map(|batch| batch.spent[0].amount.tokens);
         assert_eq!(spent, Some(60));

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::Write;
 
 use axum::http::HeaderValue;
@@ -59,7 +60,7 @@ async fn compressed_bodies_are_read_within_the_limit() -> std::io::Result<()> {
         ("zstd", b"{}".to_vec(), InvalidCode::Unsupported),
     ] {
         let refused = read(encoding, body).await;
-        assert!(matches!(refused, Err(Failure::Invalid { code: found, .. }) if found == code));
+        assert_matches!(refused, Err(Failure::Invalid { code: found, .. }) if found == code);
     }
     Ok(())
 }
@@ -87,7 +88,7 @@ async fn only_one_body_at_a_time_is_larger_for_its_images() {
     let first = RequestBody::read_within(budget, &HeaderMap::new(), body.clone().into()).await.unwrap();
     assert_eq!(first.len() / MIB, 30);
 
-    assert!(matches!(read(budget, body.clone().into()).await, Err(Failure::Overloaded { .. })));
+    assert_matches!(read(budget, body.clone().into()).await, Err(Failure::Overloaded { .. }));
     assert_eq!(read(budget, vec![b' '; 8 * MIB].into()).await, Ok(8 * MIB));
     drop(first);
     assert!(read(budget, body.into()).await.is_ok());
@@ -139,7 +140,7 @@ async fn memory_lease_is_held_while_the_request_is_large() -> Result<(), Failure
     let mut lease = budget.lease(largest).await?;
     budget.lease(ORDINARY).await?;
     lease.shrink_to(&request(3 * MIB));
-    assert!(matches!(budget.lease(largest).await, Err(Failure::Overloaded { .. })));
+    assert_matches!(budget.lease(largest).await, Err(Failure::Overloaded { .. }));
     budget.lease(Size { values: 1, ..largest }).await?;
     lease.shrink_to(&CompletionRequest { image_bytes: 3 * MIB, ..request(100) });
     assert!(budget.lease(largest).await.is_err(), "files of images count");

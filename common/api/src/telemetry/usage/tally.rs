@@ -408,7 +408,7 @@ mod tests {
             let mut tally = tally(&log, &stats, 1).unwrap();
             (tally.info.class, tally.info.slo) = (Class::Interactive, Slo::of(Class::Interactive));
             tally.note_best_prefill(best_ms);
-            tally.progress().first = Some(Duration::from_secs(600));
+            tally.progress().first = Some(Duration::from_mins(10));
             // The prefill of a continuation has no bearing on the first token.
             tally.note_best_prefill(Some(u32::MAX));
             drop(tally);

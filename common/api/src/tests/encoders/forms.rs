@@ -1,5 +1,6 @@
 //! The defaults of each client's protocol: long, empty and very many inputs.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 
 use axum::body::Body;
@@ -35,7 +36,7 @@ async fn model_setting_cuts_long_inputs_unless_the_request_decides() {
     assert_eq!(backend.post("/v1/embeddings", &forbidding).await.0, 400);
     let line =
         crate::run_line(&backend, None, BatchEndpoint::Embeddings, body.to_string().into_bytes()).await;
-    assert!(matches!(line, LineOutcome::Done(result) if result.status == 200));
+    assert_matches!(line, LineOutcome::Done(result) if result.status == 200);
     let body = json!({ "model": "rerank", "query": "a", "documents": ["a".repeat(512), "a"] });
     let (_, _, answer) = backend.post("/v1/rerank", &body).await;
     assert_eq!(answer["pomona"]["truncated_inputs"], 1, "{answer}");

@@ -1,5 +1,7 @@
 //! Untidy calls: those with one reading are recovered, the others never become calls.
 
+use std::assert_matches;
+
 use super::*;
 
 fn qwen(body: &str) -> String {
@@ -88,7 +90,7 @@ fn ambiguous_json_is_never_a_tool_call() {
     ] {
         for answer in with_json(arguments) {
             let parts = parse(&answer, false);
-            assert!(matches!(parts[..], [Part::Text(_)]), "{answer}: {parts:?}");
+            assert_matches!(parts[..], [Part::Text(_)], "{answer}: {parts:?}");
         }
     }
 }
@@ -101,8 +103,7 @@ fn call_after_a_malformed_one_is_parsed() {
         [tagged + &next_tagged, marked + &next_marked, channel + &next_channel, braced + &next_braced]
     {
         let parts = parse(&answer, false);
-        assert!(
-            matches!(&parts[..], [Part::Text(_), last] if *last == call("write", json!({}))),
+        assert_matches!(&parts[..], [Part::Text(_), last] if *last == call("write", json!({})),
             "{parts:?}"
         );
     }
@@ -308,8 +309,7 @@ fn long_arguments_stream_incrementally() {
     let tags = values.into_iter().flat_map(|(key, value)| with_tags(&[(key, value)]));
     for answer in [tagged, bare, marked, channel, braced].into_iter().chain(tags) {
         let parts = parser_for(&answer).push(&answer[..answer.find("END").unwrap()]);
-        assert!(
-            matches!(&parts[..], [Part::CallStart(name), Part::CallDelta(json)] if name == "write" && json.matches("ripe").count() == 30),
+        assert_matches!(&parts[..], [Part::CallStart(name), Part::CallDelta(json)] if name == "write" && json.matches("ripe").count() == 30,
             "{answer}: {parts:?}"
         );
     }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use pomona_common::policy::key::{KeyHash, KeyRecord};
@@ -49,7 +50,7 @@ fn commit(state: &mut ClusterState, command: &BatchCommand) {
 fn assert_refused(state: &mut ClusterState, command: &BatchCommand, reason: &str) {
     let before = state.clone();
     let reply = apply(state, command);
-    assert!(matches!(&reply, Reply::Refused(why) if why.contains(reason)), "{reply:?}");
+    assert_matches!(&reply, Reply::Refused(why) if why.contains(reason));
     assert!(*state == before, "a refused command changed the state");
 }
 

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use pomona_common::policy::key::{KeyHash, KeyRecord, KeyTerms};
 use pomona_common::{Class, ClusterId, MachineRole, Pools, RequestId};
 use proptest::prelude::*;
@@ -60,7 +62,7 @@ fn approved() -> Result<ClusterState, String> {
 fn refused(state: &mut ClusterState, spill: &Spill, why: &str) {
     let before = state.clone();
     let reply = reserve(state, spill);
-    assert!(matches!(&reply, Reply::Refused(said) if said.contains(why)), "{why}: {reply:?}");
+    assert_matches!(&reply, Reply::Refused(said) if said.contains(why), "{why}: {reply:?}");
     assert_eq!(*state, before);
 }
 

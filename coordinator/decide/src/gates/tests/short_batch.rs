@@ -1,5 +1,7 @@
 //! The tail gate beside batch requests that end soon after the node holds new ones back.
 
+use std::assert_matches;
+
 use super::*;
 
 /// A node with an endless supply of short batch requests.
@@ -39,12 +41,13 @@ fn a_tail_that_outlasts_short_batch_requests_trips_the_gate_and_opens_a_ticket()
         let shed_levels = run(&mut world, Load { batch_s, answer_interval_s, is_batch_the_cause: false });
 
         let case = format!("{batch_s} s, {answer_interval_s} s: {:?}, {shed_levels:?}", world.passed);
-        assert!(
-            matches!(world.passed[..], [(_, Gate::Tail, Stage::Tripped), .., (_, _, Stage::Clear)]),
+        assert_matches!(
+            world.passed[..],
+            [(_, Gate::Tail, Stage::Tripped), .., (_, _, Stage::Clear)],
             "{case}"
         );
         let tickets = Vec::from_iter(&world.state.gates.tickets);
-        assert!(matches!(&tickets[..], [one] if one.text.contains("even without batch work")), "{case}");
+        assert_matches!(&tickets[..], [one] if one.text.contains("even without batch work"), "{case}");
         let unrestricted = shed_levels.iter().filter(|level| **level == ShedLevel::Normal).count();
         assert_eq!((unrestricted, world.shed_level()), (2, ShedLevel::Normal), "held only once: {case}");
     }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::cell::Cell;
 
 use mlx_rs::Dtype;
@@ -38,7 +39,7 @@ impl Fixture {
 
     fn assert_ready(&mut self, kernel: Rc<dyn Launcher>) {
         let checked = self.check(kernel);
-        assert!(matches!(checked, CheckedKernel::Ready(_)), "{checked:?}");
+        assert_matches!(checked, CheckedKernel::Ready(_));
     }
 
     fn assert_wrong(&mut self, kernel: Rc<dyn Launcher>, expected: &str) {
@@ -98,7 +99,7 @@ fn the_kernel_passes_its_check_and_runs_only_where_the_backend_uses_it() {
     in_16_bits.assert_ready(emulator.kernel(fused::SOURCE));
 
     let mut fixture = Fixture::new(Dtype::Float32);
-    assert!(matches!(fixture.layer.kernel(), CheckedKernel::Absent));
+    assert_matches!(fixture.layer.kernel(), CheckedKernel::Absent);
     let spy = Spy::new(&emulator, None);
     fixture.assert_ready(spy.clone());
     assert_eq!(spy.launches.get(), check::ROUNDS * LAUNCHES);
@@ -131,7 +132,7 @@ fn a_wrong_kernel_fails_its_check_and_never_runs_again() {
     // Damaged weights prove nothing about the kernel.
     fixture.layer.norm = fixture.layer.norm.multiply(Array::from_f32(f32::NAN)).unwrap();
     let checked = fixture.check(emulator.kernel(fused::SOURCE));
-    assert!(matches!(checked, CheckedKernel::Absent), "{checked:?}");
+    assert_matches!(checked, CheckedKernel::Absent);
 }
 
 #[test]

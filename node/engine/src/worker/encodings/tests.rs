@@ -3,6 +3,7 @@
 
 mod published;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -108,7 +109,7 @@ impl Engine {
         self.worker.steps.rest();
         self.worker.finish_loads();
         let last = self.events.try_iter().last();
-        assert!(matches!(last, Some(EngineEvent::Loaded { .. })), "{}: {last:?}", self.name);
+        assert_matches!(last, Some(EngineEvent::Loaded { .. }), "{}: {last:?}", self.name);
     }
 
     fn command(&mut self, command: EngineCommand) {
@@ -301,7 +302,7 @@ fn unfit_requests_fail_and_the_canary_succeeds() {
         }
         let too_long = Failure::ContextExceeded { tokens: CONTEXT + 1, context: CONTEXT };
         assert_eq!(results[&3], [GenerationEvent::Failed(too_long)]);
-        assert!(matches!(results[&4][..], [GenerationEvent::Finished { .. }]), "{name}: {results:?}");
+        assert_matches!(results[&4][..], [GenerationEvent::Finished { .. }], "{name}: {results:?}");
     }
 }
 
@@ -323,6 +324,6 @@ fn an_encoder_is_reported_and_unloaded() {
     assert_eq!((running, context), (Some(1), Some(CONTEXT)));
     engine.command(EngineCommand::Unload(model));
     let results = engine.results();
-    assert!(matches!(results[&1][..], [GenerationEvent::Failed(Failure::ModelNotLoaded { .. })]));
+    assert_matches!(results[&1][..], [GenerationEvent::Failed(Failure::ModelNotLoaded { .. })]);
     assert!(engine.worker.steps.passes().is_empty() && engine.worker.models.weights().next().is_none());
 }

@@ -62,7 +62,7 @@ fn other_models_answer_while_a_load_waits_for_its_vocabulary() {
     let slot = &mut engine.worker.loads.queue[0].vocabulary;
     let reader = slot.take().unwrap();
     *slot = Some(std::thread::spawn(move || {
-        released.recv_timeout(Duration::from_secs(300)).unwrap();
+        released.recv_timeout(Duration::from_mins(5)).unwrap();
         reader.join().unwrap()
     }));
     (0..100).for_each(|_| engine.worker.load_part().unwrap());

@@ -31,7 +31,7 @@ use crate::worker::sequences::Sequences;
 /// Blocks of a sequence that are read at a time: one arrives while another is copied.
 const READS_IN_FLIGHT: usize = 2;
 /// Time without reads from disk after one took too long, so that a hung disk does not delay every request.
-const STALL_BACKOFF: Duration = Duration::from_secs(60);
+const STALL_BACKOFF: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Restores {

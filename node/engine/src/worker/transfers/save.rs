@@ -19,7 +19,7 @@ use crate::worker::models::Models;
 /// Turns that wait to be saved; the oldest is dropped.
 const MAX_QUEUED_SAVES: usize = 64;
 /// Longest time that the KV of an unloaded model keeps its memory, while loads wait: 7 GB at an eighth of an SSD's speed.
-const RETIRED_LIFETIME: Duration = Duration::from_secs(60);
+const RETIRED_LIFETIME: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Saves {

@@ -1,5 +1,6 @@
 mod probation;
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -99,7 +100,7 @@ fn forced_attention_is_timed_against_attention_in_parts_and_its_win_is_kept() {
     let decoder = &mut worker.models.lane_mut(&model).unwrap().decoder;
     assert!((0..500).any(|_| worker.tuner.advance(&model, FORCED, decoder, memory).unwrap()));
     let verdict = record(folder.path()).verdicts.remove(&FORCED);
-    assert!(matches!(verdict, Some(Verdict::Faster { .. })), "{verdict:?}");
+    assert_matches!(verdict, Some(Verdict::Faster { .. }));
     assert!(uses(&start("wide256_qwen3_5", folder.path(), 4, None), FORCED));
 }
 
@@ -110,7 +111,7 @@ fn a_wrong_or_refused_variant_is_not_chosen() {
         let mut engine = start("qwen3_moe_q4", folder.path(), 4, Some((JOINED, fault)));
         assert!(uses(&engine, JOINED));
         let tuned = finish(&mut engine, folder.path());
-        assert!(matches!(tuned.verdicts[&JOINED], Verdict::Wrong { .. }), "{tuned:?}");
+        assert_matches!(tuned.verdicts[&JOINED], Verdict::Wrong { .. }, "{tuned:?}");
         assert!(tuned.in_use.is_empty() && !uses(&engine, JOINED), "{fault:?}");
     }
 }

@@ -112,7 +112,7 @@ fn memory_is_taken_at_the_first_image_and_given_back() {
     assert!(engine.worker.vision.job.is_none() && engine.worker.scheduler.reserve() < least);
 
     engine.run(vec![screenshot("a.png")]);
-    for (time, left) in [(TOWER_IDLE_TIME, features), (Duration::from_secs(3600), 0)] {
+    for (time, left) in [(TOWER_IDLE_TIME, features), (Duration::from_hours(1), 0)] {
         assert!(engine.worker.scheduler.reserve() > left);
         engine.worker.clock.skip(time);
         engine.worker.work().unwrap();

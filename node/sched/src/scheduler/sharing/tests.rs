@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -116,7 +117,7 @@ fn a_full_queue_refuses_the_caller_who_has_most_in_it_but_no_accepted_work() {
     admit(&mut scheduler);
 
     let refusal = scheduler.submit(request(END, SCRIPT, 10), NOW);
-    assert!(matches!(refusal, Err(Refusal::QueueFull { .. })));
+    assert_matches!(refusal, Err(Refusal::QueueFull { .. }));
     assert!(scheduler.take_displaced().is_empty());
 
     submit(&mut scheduler, 1000..1002, COLLEAGUE, 10);

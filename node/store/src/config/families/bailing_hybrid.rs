@@ -226,6 +226,8 @@ fn experts(fields: &Fields<'_>, keys: &Keys, is_version_3: bool) -> Result<Exper
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::preflight;
 
@@ -259,10 +261,10 @@ mod tests {
     fn the_version_decides_between_the_delta_rule_and_lightning_attention() -> Result<(), String> {
         let first = |changes: Value| parse(changes).map(|config| config.layer_kind(0));
         let of_transformers = json!({ "architectures": null, "head_dim": 64, "linear_head_dim": 128 });
-        assert!(matches!(first(json!({}))?, LayerKind::ChannelDelta(_)));
+        assert_matches!(first(json!({}))?, LayerKind::ChannelDelta(_));
         assert_eq!(first(of_transformers)?, first(json!({}))?);
         let earlier = json!({ "architectures": null, "kda_safe_gate": null, "linear_silu": false });
-        assert!(matches!(first(earlier)?, LayerKind::Lightning(_)));
+        assert_matches!(first(earlier)?, LayerKind::Lightning(_));
         Ok(())
     }
 

@@ -84,6 +84,8 @@ fn dense_layers(fields: &Fields<'_>) -> Result<Vec<u32>, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::config::RopeScaling;
 
@@ -119,7 +121,7 @@ mod tests {
     #[test]
     fn yarn_scales_whole_scores_only_by_its_factor_for_all_dimensions() -> Result<(), String> {
         let config = parse(json!({ "rope_scaling": { "type": "yarn", "factor": 4.0 } }))?;
-        assert!(matches!(config.rope_scaling, RopeScaling::Yarn { magnitude, .. } if magnitude > 1.1));
+        assert_matches!(config.rope_scaling, RopeScaling::Yarn { magnitude, .. } if magnitude > 1.1);
         assert!((config.attention_scale - 0.0625).abs() < 1e-7, "{}", config.attention_scale);
         Ok(())
     }

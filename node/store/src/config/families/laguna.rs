@@ -161,6 +161,8 @@ fn experts(fields: &Fields<'_>, own: &Own, usual: &DecoderConfig) -> Result<Expe
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::RopeScaling;
 
@@ -187,8 +189,7 @@ mod tests {
     #[test]
     fn yarn_takes_the_given_attention_factor() -> Result<(), String> {
         let ropes = with(json!({}))?.attention.ropes();
-        assert!(
-            matches!(ropes[0].1.scaling, RopeScaling::Yarn { magnitude, .. } if magnitude == 1.25),
+        assert_matches!(ropes[0].1.scaling, RopeScaling::Yarn { magnitude, .. } if magnitude == 1.25,
             "{ropes:?}"
         );
         Ok(())

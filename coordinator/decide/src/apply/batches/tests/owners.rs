@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use pomona_common::{KeyPrint, MachineRole};
 
 use super::*;
@@ -126,7 +128,7 @@ fn refused_retirement_changes_nothing() {
     submit(&mut state, at_coordinator(1), 1);
     let before = state.clone();
     let reply = crate::apply::apply(&mut state, &retire(&before, 1));
-    assert!(matches!(reply, Reply::Refused(_)));
+    assert_matches!(reply, Reply::Refused(_));
     assert!(state == before);
 }
 

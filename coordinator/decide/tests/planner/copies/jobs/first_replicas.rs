@@ -1,5 +1,7 @@
 //! Requests and lines without a replica that they may use.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Machines that store both models, and hold the job's back for the chat model's context.
@@ -151,10 +153,7 @@ fn a_request_gets_no_replica_against_a_policy_or_on_a_colleagues_laptop() {
 
     let mut world = only_on_rented(Laptop);
     assert!(!world.ask(&private_request()));
-    assert!(
-        matches!(world.switch(&private_request(), Some(0)), Some(Switch::Step(_))),
-        "its owner's request"
-    );
+    assert_matches!(world.switch(&private_request(), Some(0)), Some(Switch::Step(_)), "its owner's request");
 }
 
 #[test]

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use mlx_rs::{Array, Dtype};
 use pomona_sched::DraftVocabulary;
 use pomona_store::ModelFolder;
@@ -61,7 +63,7 @@ fn missing_or_damaged_signs_are_named() {
     let signs = |count: usize, sign: f32| Some(Array::from_slice(&vec![sign; count], &[count as i32]));
     let is_named = |name: &str| name == "model.layers.1.mlp.up_proj.signs";
     assert!(checked(signs(512, -1.0)).is_ok());
-    assert!(matches!(checked(None), Err(LoadError::Missing(name)) if is_named(&name)));
-    assert!(matches!(checked(signs(512, 0.0)), Err(LoadError::Signs(name)) if is_named(&name)));
-    assert!(matches!(checked(signs(128, 1.0)), Err(LoadError::Shape { name, .. }) if is_named(&name)));
+    assert_matches!(checked(None), Err(LoadError::Missing(name)) if is_named(&name));
+    assert_matches!(checked(signs(512, 0.0)), Err(LoadError::Signs(name)) if is_named(&name));
+    assert_matches!(checked(signs(128, 1.0)), Err(LoadError::Shape { name, .. }) if is_named(&name));
 }

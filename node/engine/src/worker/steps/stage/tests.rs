@@ -1,5 +1,6 @@
 //! All stages of a prompt in one worker, with the activations passed on by hand.
 
+use std::assert_matches;
 use std::ops::Range;
 use std::path::Path;
 
@@ -237,7 +238,7 @@ fn activations_that_are_not_finite_fail_only_their_stage() {
         stage(&mut engine, id).push_input(&vec![0xff; 20 * bytes]);
         engine.worker.scheduler.limit_stage(id, 20);
         let failure = failure(&mut engine);
-        assert!(matches!(failure, Some(Failure::Internal { .. })), "{failure:?}");
+        assert_matches!(failure, Some(Failure::Internal { .. }));
         assert_eq!(engine.worker.scheduler.kv_allocated(), cached);
     }
 }
@@ -249,7 +250,7 @@ fn a_stage_that_loses_its_row_fails() {
     compute(&mut engine, id, 40);
     engine.worker.drop_kv(&model_name());
     let failure = failure(&mut engine);
-    assert!(matches!(failure, Some(Failure::Internal { .. })), "{failure:?}");
+    assert_matches!(failure, Some(Failure::Internal { .. }));
     assert_eq!(engine.worker.scheduler.kv_allocated(), 0);
 }
 
@@ -267,7 +268,7 @@ fn stages_outside_the_model_or_its_vocabulary_are_refused() {
         let task = request.task.clone();
         engine.start(request);
         let failure = engine.take_failure();
-        assert!(matches!(failure, Some(Failure::Invalid { .. })), "{task:?}: {failure:?}");
+        assert_matches!(failure, Some(Failure::Invalid { .. }), "{task:?}: {failure:?}");
     }
     assert!(engine.worker.sequences.is_empty());
 }

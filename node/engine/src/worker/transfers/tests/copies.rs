@@ -1,5 +1,7 @@
 //! Standby copies from a source's rows to a target's disk, and the turns that continue from them.
 
+use std::assert_matches;
+
 use pomona_common::limits::KV_TRANSFER_STALL;
 use pomona_common::{Failure, FinishReason, GenerationEvent, NodeId, Task};
 use pomona_sched::SequenceId;
@@ -68,7 +70,7 @@ impl Pair {
             ending.is_some()
         });
         assert!(self.target.worker.transfers.copies.is_empty());
-        assert!(self.target.worker.transfers.disk.flush(Duration::from_secs(60)));
+        assert!(self.target.worker.transfers.disk.flush(Duration::from_mins(1)));
         ending.unwrap()
     }
 
@@ -196,7 +198,7 @@ fn other_weights_and_keys_without_a_disk_cache_leave_no_file() {
     assert_eq!(pair.copy_over(&of_other_weights, Some(&link)), Err(Failure::NodeLost));
     let private = Request { cache_salt: 1, ..request.clone() };
     let ending = pair.copy_over(&private, None);
-    assert!(matches!(ending, Err(Failure::Overloaded { .. })), "{ending:?}");
+    assert_matches!(ending, Err(Failure::Overloaded { .. }));
     assert_eq!(pair.files(), 0);
 
     // A later version of the model finds nothing in the copy.
@@ -247,7 +249,7 @@ fn a_copy_from_a_silent_source_ends_with_a_cancel_a_timeout_or_an_unload() {
         // The source never gets to work.
         let link = Link::intact(&mut pair.source);
         pair.start(&request, Some(&link));
-        assert!(pair.target.worker.transfers.disk.flush(Duration::from_secs(60)));
+        assert!(pair.target.worker.transfers.disk.flush(Duration::from_mins(1)));
         assert_eq!(pair.advance(), None);
         event(&mut pair.target);
         let ending = pair.advance();
@@ -259,5 +261,5 @@ fn a_copy_from_a_silent_source_ends_with_a_cancel_a_timeout_or_an_unload() {
     let stalled = ending_after(&|target| target.worker.clock.skip(KV_TRANSFER_STALL));
     assert_eq!(stalled, Some(Err(Failure::NodeLost)));
     let unloaded = ending_after(&|target| target.worker.unload(model_name()).unwrap());
-    assert!(matches!(unloaded, Some(Err(Failure::ModelNotLoaded { .. }))), "{unloaded:?}");
+    assert_matches!(unloaded, Some(Err(Failure::ModelNotLoaded { .. })));
 }

@@ -10,7 +10,7 @@ use crate::worker::transfers::blocks::BlockPath;
 const FIRST: u32 = 1100;
 /// Too near to [`FIRST`] for a tail of its own.
 const SECOND: u32 = 1200;
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 fn call(end: u32) -> Request {
     Request { max_tokens: 2, ..turn(end, Sampling::greedy()) }

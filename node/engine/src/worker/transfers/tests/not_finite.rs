@@ -4,7 +4,7 @@ use super::*;
 use crate::worker::transfers::blocks::{Block, BlockPath};
 
 const LONG: u32 = 2100;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Saves a turn, and puts a NaN at the end of each block but the first. Returns the turn's answer.
 fn save_with_nan(model: &TempDir, folder: &Path, turn: &Request) -> Answer {

@@ -1,5 +1,7 @@
 //! The variants that are off until they win: their trials, their checks at load, and their stalls.
 
+use std::assert_matches;
+
 use pomona_common::Request;
 use pomona_common::machine::tuning::{RunningStep, STEP_FILE};
 
@@ -77,7 +79,7 @@ fn trials_take_the_longest_context_that_their_memory_holds() {
         let mut workloads = Vec::new();
         measure(decoder, 64 << 20, scratch, |measurement| {
             // Both sides take equally long here.
-            assert!(matches!(measurement.verdict, Verdict::NotFaster { .. }), "{measurement:?}");
+            assert_matches!(measurement.verdict, Verdict::NotFaster { .. }, "{measurement:?}");
             workloads.push(measurement.workload);
         });
         workloads
@@ -94,7 +96,7 @@ fn a_winner_that_stalls_is_dropped_for_good_and_the_answer_goes_on() {
     plant(&mut engine, Some(Fault::Stall));
     engine.run(vec![drafted_request()])[0].assert_equals(&want[0], "with stalls");
     let verdict = record(folder.path()).verdicts.remove(&FOLDED);
-    assert!(matches!(verdict, Some(Verdict::Stalled { .. })), "{verdict:?}");
+    assert_matches!(verdict, Some(Verdict::Stalled { .. }));
     assert!(!uses(&engine, FOLDED));
 
     let updated = serde_json::to_string(&record(folder.path())).unwrap();
@@ -169,7 +171,7 @@ fn a_kernel_that_is_refused_at_load_costs_one_warning_even_if_it_is_forced() {
     let (log, record) = (fs::read_to_string(log.path()).unwrap(), record(folder.path()));
     for kernel in FastPath::KERNELS {
         assert_eq!(log.matches(kernel.name()).count(), 1, "{log}");
-        assert!(matches!(record.verdicts[&kernel], Verdict::Wrong { .. }));
+        assert_matches!(record.verdicts[&kernel], Verdict::Wrong { .. });
     }
 }
 

@@ -1,5 +1,7 @@
 //! Bad images and failures of the tower end their own request only.
 
+use std::assert_matches;
+
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::vision::{IMAGE_ID_BIT, ImageSize};
 use pomona_common::{Failure, Request, Task};
@@ -83,7 +85,7 @@ fn a_damaged_file_fails_its_request_with_the_number_of_the_image() {
         engine.worker.work().unwrap();
     }
     let failure = engine.take_failure().unwrap();
-    assert!(matches!(failure, Failure::Invalid { .. }), "{failure}");
+    assert_matches!(failure, Failure::Invalid { .. });
     assert!(failure.to_string().contains("image 2"), "{failure}");
 }
 
