@@ -148,8 +148,10 @@ fn boundaries(model: &ModelText, text: &str) -> String {
 
 /// The lines of [`RECORDED`] that a vocabulary gives now.
 fn lines_of(name: &str, texts: &[String]) -> String {
-    let model =
-        ModelText::new(TextBundle { tokenizer_json: tokenizer_json(name), ..bundle(String::new()) }).unwrap();
+    let tokenizer_json = tokenizer_json(name);
+    // A model with token types has a post-processor that assigns them.
+    let has_segments = !serde_json::from_slice::<Value>(&tokenizer_json).unwrap()["post_processor"].is_null();
+    let model = ModelText::new(TextBundle { tokenizer_json, ..bundle(String::new()) }).unwrap();
     let marks =
         ["<|im_start|>", "<|start_of_role|>", "<bos>", "<|eot_id|>", "<|endoftext|>", "</s>", "[SEP]"];
     let mark = marks.into_iter().find(|mark| model.special_token(mark).is_some()).unwrap_or("###");
@@ -161,7 +163,7 @@ fn lines_of(name: &str, texts: &[String]) -> String {
         task: ModelTask::Rerank,
         width: 1,
         max_tokens: 21,
-        has_segments: true,
+        has_segments,
         ..EncoderSpec::default()
     };
     let encoder = model.with_same_tokenizer(bundle(spec.as_template()));
