@@ -117,9 +117,14 @@ fn a_mac_that_cannot_read_its_models_keeps_no_copy_and_a_macs_removal_names_what
     eventually("the copy is spare", SOON, is_spare);
     assert!(!removal().contains("limited"));
 
-    std::os::unix::fs::symlink("gone", mini.path("node/models/m/vocab.json")).unwrap();
-    // The mini's periodic check has had no time to find the fault.
+    // The mini's periodic checks have no time to find these faults.
+    let (weights, aside) = (mini.path("node/models/m/model.safetensors"), mini.path("weights"));
+    std::fs::rename(&weights, &aside).unwrap();
     assert!(team.pomona(&["model", "prune", "--yes"]).0 && team.path("node/models/m").exists());
+    std::fs::rename(&aside, &weights).unwrap();
+    eventually("the copy is whole again", SOON, || is_spare() && !removal().contains("limited"));
+    std::os::unix::fs::symlink("gone", mini.path("node/models/m/vocab.json")).unwrap();
+    assert!(removal().contains("limited"));
     eventually("the file is named", SOON, || {
         team.pomona(&["status"]).1.contains("cannot read its copy of m")
     });

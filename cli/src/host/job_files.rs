@@ -20,8 +20,8 @@ pub(crate) fn exclude_from_backups(state: &StateFolder) {
     }
 }
 
-/// Deletes the files of a removed coordinator. One that has lost its state keeps them: it could not hand them over, so they
-/// may be the last copy.
+/// Deletes the files of a removed coordinator. A coordinator that has lost its state could hand nothing over, and keeps
+/// what may be the last copy.
 pub(crate) fn delete_of_removed(state: &StateFolder, is_lost: bool) -> io::Result<()> {
     if is_lost { Ok(()) } else { or_absent(fs::remove_dir_all(state.coordinator_blobs())) }
 }

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ModelName;
 
+/// The reason of a [`StoreReply::Failed`] by which a coordinator knows not to count a listed copy.
+pub const UNREADABLE_COPY: &str = "it cannot read its copy: see `pomona status`";
+
 /// Answered with a [`StoreReply`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreRequest {
@@ -16,7 +19,8 @@ pub enum StoreRequest {
         source: String,
         token: Option<HubToken>,
     },
-    /// Asks for the state of the latest download. Unless one runs, the node first reads its stored copy.
+    /// Asks for the state of the latest download. Unless one runs, the node first reads its stored copy, and fails with
+    /// [`UNREADABLE_COPY`] if it cannot.
     PullState(ModelName),
     /// Deletes the model and its partial downloads.
     Remove(ModelName),
@@ -49,6 +53,4 @@ pub enum StoreReply {
     },
     Done,
     Failed(String),
-    /// The node lists the model, but could not read its files just now.
-    Unreadable,
 }

@@ -5,6 +5,9 @@ use pomona_common::EncoderSpec;
 use crate::ModelText;
 use crate::encoder::{self, InputError, InputTokens};
 
+/// Bounds the search for the end of a token.
+const MAX_WORD_BYTES: usize = 64;
+
 impl ModelText {
     /// As [`ModelText::encode_input`], for a context of at most `context` tokens.
     ///
@@ -26,18 +29,28 @@ impl ModelText {
     /// # Errors
     /// The tokenizer refuses the text.
     pub fn first_tokens<'a>(&self, text: &'a str, tokens: usize) -> Result<&'a str, InputError> {
-        let fits = |end| {
-            self.tokenizer.encode(&text[..text.floor_char_boundary(end)]).map(|ids| ids.len() <= tokens)
-        };
-        if text.len() < tokens || fits(text.len())? {
+        let ids = self.tokenizer.encode(text)?;
+        if ids.len() <= tokens {
             return Ok(text);
         }
-        // The tokenizer gives no offsets.
-        let (mut fitting, mut too_long) = (0, text.len());
-        while too_long - fitting > 1 {
-            let middle = fitting.midpoint(too_long);
-            (fitting, too_long) = if fits(middle)? { (middle, too_long) } else { (fitting, middle) };
+        let (wanted, beginning) = (&ids[..tokens], |end| &text[..text.floor_char_boundary(end)]);
+
+        // The tokenizer gives no offsets. Counts cannot be bisected, since half a word may have more tokens than the whole.
+        let (mut too_short, mut enough) = (0, text.len());
+        while enough - too_short > 1 {
+            let middle = too_short.midpoint(enough);
+            if self.tokenizer.encode(beginning(middle))?.starts_with(wanted) {
+                enough = middle;
+            } else {
+                too_short = middle;
+            }
         }
-        Ok(text[..text.floor_char_boundary(fitting)].trim_end())
+        // A last token within a word, or within a character, may end earlier.
+        for end in (0..=enough).rev().take(MAX_WORD_BYTES) {
+            if wanted.starts_with(&self.tokenizer.encode(beginning(end))?) {
+                return Ok(beginning(end).trim_end());
+            }
+        }
+        Ok(beginning(enough).trim_end())
     }
 }

@@ -3,6 +3,7 @@
 use jiff::ZonedDateTime;
 use jiff::civil::DateTime;
 use jiff::fmt::strtime::{BrokenDownTime, Config, PosixCustom};
+use jiff::tz::TimeZone;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Serde};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, Value};
@@ -121,7 +122,8 @@ fn directive(time: DateTime, flags: &str, letter: char) -> Option<String> {
     let text = match letter {
         'z' | 'Z' => String::new(),
         'f' => format!("{:06}", time.subsec_nanosecond() / 1000),
-        // Only jiff knows this one.
+        's' => time.to_zoned_datetime(TimeZone::system()).ok()?.timestamp().as_second().to_string(),
+        // Python does not know this directive.
         'N' => return None,
         _ => {
             let padding = String::from_iter(flags.chars().rfind(|flag| "-_0".contains(*flag)));

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tokenizers::decoders::Decode;
 use tokenizers::pipeline::{Normalize, Template};
 use tokenizers::{DecodeOptions, DecodeStream, EncodeOptions, Encoding, Inputs, Result, TruncationParams};
@@ -42,6 +42,14 @@ impl Tokenizer {
         parts.retain(|key, _| key != "truncation" && key != "padding");
         if let Some(normalizer) = parts.get_mut("normalizer") {
             *normalizer = compose_first(normalizer.take());
+        }
+        for (key, steps) in [("pre_tokenizer", "pretokenizers"), ("post_processor", "processors")] {
+            if let Some(part) = parts.get_mut(key).filter(|part| part[steps].is_array()) {
+                let flat = flattened(part.take(), steps);
+                // The library refuses nested and empty sequences.
+                *part =
+                    if flat.is_empty() { Value::Null } else { json!({ "type": "Sequence", steps: flat }) };
+            }
         }
         let mut special = BTreeSet::new();
         let added = parts.get_mut("added_tokens").and_then(Value::as_array_mut).into_iter().flatten();
@@ -145,5 +153,29 @@ impl Tokenizer {
     pub(crate) fn normalize(&self, text: &str) -> Result<String> {
         let mut steps = self.library.get_normalizers().iter();
         steps.try_fold(text.to_owned(), |text, step| Ok(step.normalize(&text)?.into_owned()))
+    }
+}
+
+/// The steps of a sequence in a file, which lists them under the key `steps`.
+fn flattened(mut part: Value, steps: &str) -> Vec<Value> {
+    match part.get_mut(steps).map(Value::take) {
+        Some(Value::Array(inner)) => inner.into_iter().flat_map(|step| flattened(step, steps)).collect(),
+        _ => vec![part],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nested_and_empty_sequences_are_read() {
+        let sequence = |steps: Value| json!({ "type": "Sequence", "pretokenizers": steps });
+        let file = json!({
+            "pre_tokenizer": sequence(json!([sequence(json!([])), sequence(json!([{ "type": "Whitespace" }]))])),
+            "post_processor": { "type": "Sequence", "processors": [] },
+            "model": { "type": "WordLevel", "unk_token": "?", "vocab": { "?": 0, "a": 1, "b": 2 } },
+        });
+        assert_eq!(Tokenizer::new(file.to_string().as_bytes()).unwrap().encode("b a").unwrap(), [2, 1]);
     }
 }

@@ -9,6 +9,7 @@ use pomona_common::NodeId;
 use pomona_decide::{Availability, ClusterState, Command, Inventory, last_copies, last_copies_on};
 
 use super::membership::{find, name_of};
+use super::readable_copies::checked_inventory;
 use super::{Admin, AdminCaller, AdminError, Routes, bad_request, write};
 use crate::nodes::inventory::inventory;
 
@@ -63,7 +64,7 @@ async fn holdings(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Nod
     let loaded = engine.into_iter().flat_map(|engine| engine.models.keys());
     let target = state.plan.nodes.get(&node).into_iter();
     let models: BTreeSet<_> = target.flat_map(|target| target.models.keys()).chain(loaded).collect();
-    let mut last_copies = lost_with(&admin, &inventory(&admin.backend.sessions), node);
+    let mut last_copies = lost_with(&admin, &checked_inventory(&admin, node).await, node);
     if admin.rented_node().is_some() {
         for copy in &mut last_copies {
             hide_other_nodes(copy, &name);

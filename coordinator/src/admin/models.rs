@@ -151,7 +151,7 @@ async fn remove_copies(
                 removal.removed.push(node);
                 cleared.push(*id);
             }
-            StoreReply::Idle | StoreReply::Pulling { .. } | StoreReply::Unreadable => {}
+            StoreReply::Idle | StoreReply::Pulling { .. } => {}
         }
     }
     if cleared.is_empty() && removal.failed.is_empty() && !state.catalogue.contains_key(&model) {

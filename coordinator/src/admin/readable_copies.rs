@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use pomona_common::protocol::store::{StoreReply, StoreRequest};
+use pomona_common::protocol::store::{StoreReply, StoreRequest, UNREADABLE_COPY};
 use pomona_common::{ModelName, NodeId};
 use pomona_decide::Inventory;
 
@@ -20,9 +20,12 @@ pub(super) async fn readable_on(
 ) -> BTreeSet<NodeId> {
     let checks = holders.into_iter().map(|id| async move {
         let node = admin.backend.sessions.get(id)?;
-        let reply = call_store(&node, StoreRequest::PullState(model.clone())).await.ok()?;
-        // A running download is reported without a check.
-        (!matches!(reply, StoreReply::Unreadable | StoreReply::Pulling { .. })).then_some(id)
+        match call_store(&node, StoreRequest::PullState(model.clone())).await.ok()? {
+            StoreReply::Failed(why) if why == UNREADABLE_COPY => None,
+            // A running download is reported without a check.
+            StoreReply::Pulling { .. } => None,
+            _ => Some(id),
+        }
     });
     join_all(checks).await.into_iter().flatten().collect()
 }

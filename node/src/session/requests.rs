@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pomona_common::protocol::store::{StoreReply, StoreRequest};
+use pomona_common::protocol::store::{StoreReply, StoreRequest, UNREADABLE_COPY};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, Request, Task};
 use pomona_link::blobs::{self, BlobFolder};
@@ -66,7 +66,7 @@ impl Requests {
         match (request, reply) {
             (_, running @ StoreReply::Pulling { .. }) => running,
             (StoreRequest::PullState(model), _) if self.store.is_unreadable_now(&model).await => {
-                StoreReply::Unreadable
+                StoreReply::Failed(UNREADABLE_COPY.to_owned())
             }
             (_, reply) => reply,
         }

@@ -28,15 +28,20 @@ impl Store {
     /// Reads a listed model's files now. The periodic check notices a hanging disk only after [`TIMEOUT`], and another
     /// Mac must not delete its copy meanwhile.
     pub(crate) async fn is_unreadable_now(&self, model: &ModelName) -> bool {
-        let is_listed = self.models.borrow().iter().any(|record| record.name == *model);
+        let Some(record) = self.models.borrow().iter().find(|record| record.name == *model).cloned() else {
+            return false;
+        };
         // Each check of a hanging disk would hold a thread.
-        is_listed && (self.unreadable().contains(model) || !is_readable_in_time(self.path(model)).await)
+        if self.unreadable().contains(model) {
+            return true;
+        }
+        let (records, folder) = (self.records.clone(), self.path(model));
+        let check = move || records.has_files_of(&folder, &record) && read_each_file(&folder).is_ok();
+        !matches!(
+            tokio::time::timeout(FRESH_CHECK_TIMEOUT, tokio::task::spawn_blocking(check)).await,
+            Ok(Ok(true))
+        )
     }
-}
-
-async fn is_readable_in_time(folder: PathBuf) -> bool {
-    let check = tokio::task::spawn_blocking(move || folder.is_dir() && read_each_file(&folder).is_ok());
-    matches!(tokio::time::timeout(FRESH_CHECK_TIMEOUT, check).await, Ok(Ok(true)))
 }
 
 /// The result of the latest check; clones share it.
@@ -124,9 +129,6 @@ mod tests {
         let unreadable = Unreadable::default();
         unreadable.check(models.path(), names.clone().into()).await;
         assert_eq!(unreadable.get(), [names[1].clone()].into());
-        for (name, is_readable) in [("whole", true), ("broken", false), ("deleted", false)] {
-            assert_eq!(is_readable_in_time(models.path().join(name)).await, is_readable, "{name}");
-        }
         Ok(())
     }
 

@@ -92,8 +92,8 @@ fn parse_id(text: &str) -> anyhow::Result<String> {
     Ok(id)
 }
 
-/// Returns seconds since 1970. A day without a time is its beginning. A time that a change of the clocks repeats is
-/// the earlier one, and one that it skips is moved ahead by the gap.
+/// Returns seconds since 1970. A day without a time is its beginning. When the clocks change, a repeated time
+/// means its first occurrence, and a skipped time moves ahead by the gap.
 fn parse_time(text: &str, now: &ZonedDateTime) -> anyhow::Result<u64> {
     let parse = || {
         let text = text.trim();
@@ -106,7 +106,9 @@ fn parse_time(text: &str, now: &ZonedDateTime) -> anyhow::Result<u64> {
         };
 
         let time = ["%H:%M", "%H:%M:%S"].iter().find_map(|form| Time::strptime(form, time).ok())?;
-        u64::try_from(now.time_zone().to_timestamp(day.to_datetime(time)).ok()?.as_second()).ok()
+        // Timestamps end a day before 9999-12-31, which people write for "no end".
+        let at = now.time_zone().to_timestamp(day.to_datetime(time)).unwrap_or(Timestamp::MAX);
+        u64::try_from(at.as_second()).ok()
     };
     parse().with_context(|| {
         format!(
@@ -211,6 +213,7 @@ mod tests {
         ] {
             assert_eq!(parse_time(text, &now).unwrap(), at(expected).as_second() as u64, "{text}");
         }
+        assert!(parse_time("9999-12-31", &now).is_ok());
         for bad in ["", "3pm", "25:00", "30.12.2026", "1969-01-01"] {
             assert!(parse_time(bad, &now).is_err(), "{bad}");
         }

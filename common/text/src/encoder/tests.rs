@@ -105,3 +105,16 @@ fn request_lowers_the_context_or_cuts_a_document() {
     assert_eq!(text.first_tokens("ä  b a", 2), Ok("ä  b"));
     assert_eq!(text.first_tokens("a b ", 2), Ok("a b "));
 }
+
+#[test]
+fn a_document_is_cut_after_its_own_tokens_although_half_a_word_has_more() {
+    let vocab = json!({ "?": 0, "abab": 1, "a": 2, "b": 3, "##a": 4, "##b": 5 });
+    let pieces = json!({ "type": "WordPiece", "unk_token": "?", "continuing_subword_prefix": "##",
+        "max_input_chars_per_word": 100, "vocab": vocab });
+    let file = json!({ "pre_tokenizer": { "type": "Whitespace" }, "model": pieces });
+    let bundle =
+        TextBundle { tokenizer_json: file.to_string().into(), ..model(&bert(), String::new()).bundle };
+    let text = ModelText::new(bundle).unwrap();
+    let cut = [0, 1, 2, 3, 4, 5].map(|tokens| text.first_tokens("abab abab ba abab", tokens).unwrap());
+    assert_eq!(cut, ["", "abab", "abab abab", "abab abab b", "abab abab ba", "abab abab ba abab"]);
+}

@@ -123,7 +123,6 @@ async fn download_stage(node: &Connected, model: &ModelName, listed: Option<&Mod
             "the node restarted, or the download was removed: pull again to resume it".to_owned()
         }
         Ok(StoreReply::Failed(reason)) => reason,
-        Ok(StoreReply::Unreadable) => "it cannot read its copy: see `pomona status`".to_owned(),
         Err(problem) => return blocked(format!("it {problem}")),
     };
     Stage::Failed { reason }

@@ -167,7 +167,7 @@ impl DeltaRule {
         let mut next = state.expand_dims(0)?;
         let mut results = Vec::with_capacity(decays.len());
         for (nth, decay) in decays.iter().enumerate() {
-            // These few rows fill no tile, so Metal's `addmm` would read past them (mlx#5233).
+            // Metal's `addmm` would read past `offsets`, whose few rows fill no tile (mlx#5233).
             let result = factors[nth].matmul(&next)?.add(&offsets[nth])?;
             let [changes, _] = ops::split(&result, 3, chunk_len)?;
             next = addmm(next.multiply(decay)?, &writing[nth], changes, 1.0, 1.0)?;
