@@ -35,7 +35,8 @@ pub(crate) fn install(name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> 
     Ok(prefix.join("bin"))
 }
 
-/// The front end that checks the address spaces of kernels. Debian 12's default clang is too old.
+/// The front end that checks the address spaces of kernels. Debian 12's default clang is too old, and Apple's
+/// compiler, for which this one stands, lags behind the latest.
 pub(crate) fn clang() -> anyhow::Result<PathBuf> {
     Ok(install("clang", &["clang-19==19.1.7"])?.join("clang-19"))
 }

@@ -246,6 +246,7 @@ fn models(built: &Built, report: &mut Report) -> anyhow::Result<Command> {
     families.extend(report.require("a real Qwen against mlx-lm", model::qwen())?);
     let families = std::env::join_paths(families)?;
 
+    // conda-forge's sentence-transformers needs a transformers below 5.
     let packages = ["pytorch-cpu==2.14.1", "transformers==4.57.6", "sentence-transformers==5.3.0"];
     let with_torch = crate::conda::install("sentence-transformers", &packages)?;
     let mut command = alone(built, selection::MODELS.filterset)?;
