@@ -83,6 +83,14 @@ fn codex_has_the_users_settings_and_hooks_and_its_own_conversations() {
     );
     assert_eq!(got, format!("{earlier}+{settings}"));
     assert_eq!(fs::read_to_string(users.join("sessions/old")).unwrap(), earlier);
+
+    let also_trusted_there =
+        format!("enabled = false\n{}", settings.replace("/.codex/", "/pomona-team/codex/"));
+    for lines in ["enabled = false # \"noisy\"", "  enabled=false", &also_trusted_there] {
+        fs::write(users.join("config.toml"), format!("{settings}{lines}\n")).unwrap();
+        let got = shell(&home, "~/pomona-team/run codex");
+        assert!(got.contains(r#"/codex/hooks.json:0"={enabled = false}}>"#), "{lines}: {got}");
+    }
 }
 
 #[test]

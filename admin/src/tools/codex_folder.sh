@@ -40,9 +40,15 @@ codex_folder() (
   # Codex keeps its trust in a hook under the path of the hook's file, and would not run it from this folder.
   cat config.toml pomona-launch.config.toml 2>/dev/null | own=$own users=$users awk '
     BEGIN { head = "[hooks.state.\""; users = head ENVIRON["users"] "/"; own = head ENVIRON["own"] "/" }
-    /^\[/ { key = ""; sub(/\]$/, "") }
+    { sub(/^[ \t]+/, "") }
+    /^\[/ { key = ""; sub(/"\].*/, "\"") }
     index($0, own) == 1 { known[substr($0, length(own) + 1)] }
-    index($0, users) == 1 { key = substr($0, length(users) + 1); state[key] = "" }
-    key != "" && /^(trusted_hash|enabled) = [^#]*$/ { state[key] = state[key] (state[key] == "" ? "" : ",") $0 }
-    END { printf "{"; for (key in state) if (!(key in known)) printf "%s\"%s/%s={%s}", (n++ ? "," : ""), ENVIRON["own"], key, state[key]; print "}" }'
+    index($0, users) == 1 { key = substr($0, length(users) + 1) }
+    key != "" && match($0, /^trusted_hash[ \t]*=[ \t]*"[^"]*"/) { state[key] = substr($0, 1, RLENGTH) }
+    key != "" && /^enabled[ \t]*=[ \t]*false/ { disabled[key] }
+    END {
+      for (key in known) delete state[key]
+      for (key in disabled) state[key] = "enabled = false"
+      printf "{"; for (key in state) printf "%s\"%s/%s={%s}", (n++ ? "," : ""), ENVIRON["own"], key, state[key]; print "}"
+    }'
 )

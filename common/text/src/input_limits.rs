@@ -5,7 +5,7 @@ use pomona_common::EncoderSpec;
 use crate::ModelText;
 use crate::encoder::{self, InputError, InputTokens};
 
-/// Bounds the search for the end of a token.
+/// Bytes in which the end of a token is searched one by one.
 const MAX_WORD_BYTES: usize = 64;
 
 impl ModelText {
@@ -45,12 +45,12 @@ impl ModelText {
                 too_short = middle;
             }
         }
-        // A last token within a word, or within a character, may end earlier.
-        for end in (0..=enough).rev().take(MAX_WORD_BYTES) {
-            if wanted.starts_with(&self.tokenizer.encode(beginning(end))?) {
-                return Ok(beginning(end).trim_end());
-            }
+        // A last token within a word, or within a character, may end earlier. A long word may have to go as a whole.
+        let (mut end, mut step) = (enough, 1);
+        while end > 0 && !wanted.starts_with(&self.tokenizer.encode(beginning(end))?) {
+            step = if enough - end < MAX_WORD_BYTES { 1 } else { 2 * step };
+            end = end.saturating_sub(step);
         }
-        Ok(beginning(enough).trim_end())
+        Ok(beginning(end).trim_end())
     }
 }

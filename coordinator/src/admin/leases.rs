@@ -7,8 +7,8 @@ use pomona_decide::{Command, Lease, lease};
 
 use super::last_copies::lost_with;
 use super::membership::find;
+use super::readable_copies::checked_inventory;
 use super::{AdminCaller, AdminError, Routes, current, write};
-use crate::nodes::inventory::inventory;
 
 pub(super) fn routes() -> Routes {
     Routes::new().add(&api::SET, set).add(&api::REMOVE, remove).add(&api::EVICT, evict)
@@ -33,7 +33,7 @@ async fn evict(admin: AdminCaller, [node]: [String; 1], (): ()) -> Result<Evicti
     let node = find(&admin, &node).await?;
     let state = current(&admin).await?;
     // Before the command: afterwards the node's store is empty.
-    let lost = lost_with(&admin, &inventory(&admin.backend.sessions), node);
+    let lost = lost_with(&admin, &checked_inventory(&admin, node).await, node);
     if !state.leases.of_nodes.contains_key(&node) {
         let now_s = wall_s();
         let lease = Some(Lease::until(now_s + lease::DRAIN_S, lease::DRAIN_S));

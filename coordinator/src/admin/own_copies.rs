@@ -89,7 +89,7 @@ fn copy_stage(admin: &Admin, (id, node): (NodeId, &Connected), record: &ModelRec
     }
 
     let mut holders = admin.backend.sessions.all();
-    holders.retain(|_, other| other.snapshot().stores(record));
+    holders.retain(|_, other| other.snapshot().keeps(record));
     let awaits_holder = holders.is_empty() && snapshot.facts.interrupted_copies.contains(&record.name);
     if !awaits_holder && !holders.values().any(|other| other.gives_through()) {
         return blocked("no connected machine supplies it");

@@ -94,6 +94,11 @@ impl Snapshot {
         self.facts.folder_problem.is_none() && !self.facts.unreadable.contains(model)
     }
 
+    /// Whether the node has a readable copy of this version.
+    pub(crate) fn keeps(&self, record: &ModelRecord) -> bool {
+        self.stores(record) && self.can_read(&record.name)
+    }
+
     /// The name under which it has a version of a model, and the digest of that version's files.
     pub(crate) fn find(&self, model: &ModelName, digests: &ModelDigests) -> Option<(ModelName, String)> {
         let Some(versions) = self.versions.get(model) else {

@@ -85,7 +85,7 @@ impl Receiver<'_> {
         let nodes = self.sessions.all();
         let has_it = |id: &NodeId, other: &Connected| match &missing.update_sources {
             Some(sources) => sources.contains(id),
-            None => other.snapshot().stores(&missing.record),
+            None => other.snapshot().keeps(&missing.record),
         };
         let mut holders = Holders::from_iter(nodes.clone());
         holders.retain(|(id, other)| has_it(id, other) && *id != self.node && other.gives_through());

@@ -400,7 +400,7 @@ impl WeightsRelay {
         nodes.retain(|id, node| {
             let has_it = match update {
                 Some(copy) => copy.sources.contains(id),
-                None => state.catalogue.get(model).is_some_and(|record| node.snapshot().stores(record)),
+                None => state.catalogue.get(model).is_some_and(|record| node.snapshot().keeps(record)),
             };
             has_it && *id != asker && node.gives_through()
         });

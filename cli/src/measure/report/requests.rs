@@ -107,7 +107,8 @@ fn parse_time(text: &str, now: &ZonedDateTime) -> anyhow::Result<u64> {
 
         let time = ["%H:%M", "%H:%M:%S"].iter().find_map(|form| Time::strptime(form, time).ok())?;
         // Timestamps end a day before 9999-12-31, which people write for "no end".
-        let at = now.time_zone().to_timestamp(day.to_datetime(time)).unwrap_or(Timestamp::MAX);
+        let beyond = if day.year() > 0 { Timestamp::MAX } else { Timestamp::MIN };
+        let at = now.time_zone().to_timestamp(day.to_datetime(time)).unwrap_or(beyond);
         u64::try_from(at.as_second()).ok()
     };
     parse().with_context(|| {
@@ -214,7 +215,7 @@ mod tests {
             assert_eq!(parse_time(text, &now).unwrap(), at(expected).as_second() as u64, "{text}");
         }
         assert!(parse_time("9999-12-31", &now).is_ok());
-        for bad in ["", "3pm", "25:00", "30.12.2026", "1969-01-01"] {
+        for bad in ["", "3pm", "25:00", "30.12.2026", "1969-01-01", "-9999-01-01"] {
             assert!(parse_time(bad, &now).is_err(), "{bad}");
         }
     }

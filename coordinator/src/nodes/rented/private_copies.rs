@@ -27,8 +27,7 @@ pub(crate) async fn delete(replica: Replica, sessions: Arc<Sessions>, node: Arc<
         let due = deletable(&replica.known(), |holder, record| {
             sessions.get(holder).filter(|session| session.is_alive()).is_some_and(|session| {
                 let reported = session.snapshot();
-                reported.stores(record)
-                    && reported.can_read(&record.name)
+                reported.keeps(record)
                     && !reported.has_failed(&record.name)
                     && reported.audience == Audience::Team
             })
