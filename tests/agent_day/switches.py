@@ -13,7 +13,7 @@ from pathlib import Path
 # Beside those that `launch` unsets.
 CLAUDE_HARMLESS = {"CCR_V2", "COWORK_PLUGINS", "NATIVE_FILE_SEARCH", "POWERSHELL_TOOL"}
 # Codex's program has no list of its settings, but their number.
-CODEX_SETTINGS = {"ConfigToml with 109", "ConfigRequirementsToml with 49", "ModelProviderInfo with 25"}
+CODEX_SETTINGS = {"ConfigToml with 109", "ConfigRequirementsToml with 51", "ModelProviderInfo with 25"}
 OPENCODE_VARIABLES = {
     "AUTH_CONTENT",
     "AUTO_SHARE",
