@@ -183,9 +183,6 @@ pub struct Hints {
     /// Set by a laptop for its engine, which then saves none of another person's KV.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stays_off_disk: bool,
-    /// Set by a node for its engine, which then sends `GenerationEvent::Prefill`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub wants_prefill_progress: bool,
     /// A more urgent class uses the models in its way. The node parks it, although no plan has its model there yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_place: bool,

@@ -1,4 +1,4 @@
-//! Messages between a node and its engine process.
+//! Messages between a node and its engine process. Both are of one build, so these types change freely.
 
 use std::collections::BTreeMap;
 
@@ -19,41 +19,25 @@ use crate::request::Request;
 pub const CANNOT_LOAD: u8 = 65;
 
 /// Sent by the node.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum EngineCommand {
+    /// Replace the settings. Sent whenever one of them changes.
+    Configure(Box<EngineSettings>),
     /// Load a model folder.
     Load {
         model: ModelName,
         /// The folder, as the node checked it.
         folder: String,
+        options: ModelOptions,
     },
     /// Drop a model; its sequences end with a failure.
     Unload(ModelName),
-    /// Start a sequence under a number of the node's choice.
-    Start {
-        /// Names the sequence from here on.
-        sequence: u64,
-        request: Box<Request>,
-    },
     /// End a sequence without an answer.
     Cancel {
         sequence: u64,
     },
-    Knobs(EngineKnobs),
+    /// Asks for [`EngineEvent::Report`].
     Report,
-    /// Work on batch for so many percent of the time, from 0 to 100.
-    Pace(u32),
-    Slos(Box<SloSet>),
-    /// Whether the system is short of memory: then only interactive work starts.
-    Short(bool),
-    /// Derive the KV budget from the machine's memory instead of [`EngineKnobs::kv_budget_bytes`].
-    AutomaticBudget {
-        memory_bytes: u64,
-    },
-    /// Whether to draft tokens and verify them in one step. Off until this is sent.
-    Speculation(bool),
-    /// Where and for which keys to keep KV on disk; sent again after every change. No disk is used until this is sent.
-    DiskCache(DiskCacheSettings),
     /// Sent just before the sequence's start. The engine connects when the sequence is admitted, and only if memory and
     /// disk lack enough of its KV.
     FetchKv {
@@ -70,33 +54,71 @@ pub enum EngineCommand {
         weights: String,
         salt: u64,
     },
-    /// Applies to the model's next `Load` only. Not sent for the default options.
-    ModelOptions {
-        model: ModelName,
-        options: ModelOptions,
-    },
-    /// The folder of the [tuning records](crate::machine::tuning); sent before the first `Load`. Without it the engine
-    /// computes with its defaults.
-    TuningFolder(String),
-    /// Whether the machine's power allows tuning now. It does not until this is sent.
-    MayTune(bool),
-    /// Asks for [`EngineEvent::Speeds`].
-    ReportSpeeds,
     /// Sent just before the start of a sequence whose prompt several nodes prefill.
     FetchStages {
         sequence: u64,
         /// Unix sockets on which the node listens, one for each stage, in the order of their layers.
         sockets: Vec<String>,
     },
-    /// Work on unmarked interactive requests for so many percent of the time, from 1 to 100.
-    AgentPace(u32),
-    /// Use so many percent of the usual memory budget. The reported contexts stay those of the usual one.
-    MemoryShare(u32),
     /// Keep memory for a dormant model out of the budget, from its unload until its next load. Zero bytes end that.
     Reserve {
         model: ModelName,
         bytes: u64,
     },
+    /// Start a sequence under a number of the node's choice. `pomona_wire` encodes this variant itself. It stays last,
+    /// because serde numbers the variants after a skipped one differently when it reads.
+    #[serde(skip)]
+    Start {
+        /// Names the sequence from here on.
+        sequence: u64,
+        request: Box<Request>,
+    },
+}
+
+/// All of an engine's time or memory budget, in percent.
+pub const FULL_SHARE: u32 = 100;
+
+/// How an engine works. A new engine has the default.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct EngineSettings {
+    pub knobs: EngineKnobs,
+    pub slos: SloSet,
+    /// Share of the time for batch work, from 0 to 100 percent.
+    pub batch_pace: u32,
+    /// Share of the time for unmarked interactive requests, from 1 to 100 percent.
+    pub agent_pace: u32,
+    /// While the system is short of memory, only interactive work starts.
+    pub is_short_of_memory: bool,
+    /// The machine's memory, if the KV budget follows from that and not from [`EngineKnobs::kv_budget_bytes`].
+    pub automatic_budget_of: Option<u64>,
+    /// Percent of the usual memory budget. The reported contexts stay those of the usual budget.
+    pub memory_share: u32,
+    /// Whether to draft tokens and verify them in one step.
+    pub speculates: bool,
+    /// `None` until the node first allows KV on disk. Empty [scopes](DiskCacheSettings::scopes) end that.
+    pub disk_cache: Option<DiskCacheSettings>,
+    /// The folder of the [tuning records](crate::machine::tuning). Without one, the engine computes with its defaults.
+    pub tuning_folder: Option<String>,
+    /// Whether the machine's power allows tuning now.
+    pub may_tune: bool,
+}
+
+impl Default for EngineSettings {
+    fn default() -> Self {
+        Self {
+            knobs: EngineKnobs::default(),
+            slos: SloSet::default(),
+            batch_pace: FULL_SHARE,
+            agent_pace: FULL_SHARE,
+            is_short_of_memory: false,
+            automatic_budget_of: None,
+            memory_share: FULL_SHARE,
+            speculates: false,
+            disk_cache: None,
+            tuning_folder: None,
+            may_tune: false,
+        }
+    }
 }
 
 /// How an engine runs one model.
@@ -134,28 +156,31 @@ pub enum EngineEvent {
     /// News of a sequence.
     Sequence { sequence: u64, event: GenerationEvent },
     /// Sent in reply to [`EngineCommand::Report`].
-    Report(Box<EngineReport>),
-    /// Sent before every report: pieces of work (slices of steps, parts of loads) done since the start. An engine that
-    /// has work and does not advance is stuck.
-    Progress(u64),
+    Report(Box<EngineReadings>),
     /// The process that does the work, where that is not the engine itself; none while it is not there.
     Serves(Option<u32>),
-    /// Sent after every report by an engine that computes itself: speed of the latest steps in percent of the usual
-    /// speed of similar ones, if known.
-    Steadiness(Option<u32>),
     /// A step of an engine that computes itself, in which a person's prompt was, or a part of one.
     Prompt(PromptStep),
     /// The sequence with this number has left the queue and got a slot.
     Admitted(u64),
     /// Sent before `Loaded`, `Unloaded` and every report by an engine with a KV cache.
     Capacity(EngineCapacity),
-    /// Sent in reply to [`EngineCommand::ReportSpeeds`].
-    Speeds(ModelSpeeds),
-    /// Last message before an engine ends for an error of the GPU. Only sent to a node that has set
-    /// [`LAUNCH_LIMITS_VARIABLE`](crate::machine::launch_limits::LAUNCH_LIMITS_VARIABLE).
+    /// Last message before an engine ends for an error of the GPU.
     DeviceFailed(DeviceFailure),
-    /// Sent before `Capacity` under an [`EngineCommand::MemoryShare`] below 100: the contexts that it makes shorter.
+    /// Sent before `Capacity` while [`EngineSettings::memory_share`] is below 100: the contexts that are shorter then.
     LimitedContexts(BTreeMap<ModelName, u32>),
+}
+
+/// The answer to [`EngineCommand::Report`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct EngineReadings {
+    pub report: EngineReport,
+    /// Pieces of work (slices of steps, parts of loads) done since the start. An engine that has work and does not
+    /// advance is stuck.
+    pub progress: u64,
+    pub speeds: ModelSpeeds,
+    /// Speed of the latest steps in percent of the usual speed of similar steps, if known.
+    pub steadiness: Option<u32>,
 }
 
 /// Duration of a part of a prompt.

@@ -127,8 +127,7 @@ pub enum GenerationEvent {
     /// The caches lack the prompt, so the engine waits for its [stages](crate::request::Hints::stages). The coordinator
     /// starts them, and does not pass this on.
     AwaitsStages,
-    /// Takes the place of `Progress` during a prefill, and comes once more before the first token. An engine sends it
-    /// only to a node that [wants it](crate::request::Hints::wants_prefill_progress).
+    /// Takes the place of `Progress` during a prefill, and comes once more before the first token.
     Prefill {
         progress: PrefillProgress,
         /// Time of the whole prefill at the best speed since the model's load; `None` until one is measured.

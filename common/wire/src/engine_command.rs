@@ -1,50 +1,29 @@
-//! The tags of a node's commands to its engine.
+//! A node's commands to its engine: bincode, except for the start of a sequence, whose request has named fields.
 
 use pomona_common::Request;
 use pomona_common::protocol::engine::EngineCommand;
 
 use crate::error::WireError;
-use crate::named;
-use crate::positional::tagged;
+use crate::{named, positional};
 
+const OTHER: u8 = 0;
 /// Followed by the sequence in eight little-endian bytes, so that a request that cannot be read can still be failed.
-const START: u8 = 23;
-
-// The gaps are the tag above, and tags that are never used again.
-tagged! {
-    EngineCommand except EngineCommand::Start { .. },
-    0 => Load { model, folder },
-    1 => Unload(model),
-    3 => Cancel { sequence },
-    4 => Knobs(knobs),
-    5 => Report,
-    7 => Pace(percent),
-    8 => Slos(slos),
-    9 => Short(is_short),
-    14 => AutomaticBudget { memory_bytes },
-    16 => Speculation(is_on),
-    17 => DiskCache(settings),
-    18 => FetchKv { sequence, socket },
-    19 => ServeKv { socket, model, weights, salt },
-    20 => ModelOptions { model, options },
-    21 => TuningFolder(folder),
-    22 => MayTune(is_allowed),
-    24 => ReportSpeeds,
-    25 => FetchStages { sequence, sockets },
-    26 => AgentPace(percent),
-    27 => MemoryShare(percent),
-    28 => Reserve { model, bytes },
-}
+const START: u8 = 1;
 
 pub(crate) fn encode(command: &EngineCommand, frame: &mut Vec<u8>) -> Result<(), WireError> {
     let EngineCommand::Start { sequence, request } = command else {
-        return encode_tagged(command, frame);
+        frame.push(OTHER);
+        return positional::encode(command, frame);
     };
     encode_start(*sequence, request, frame).map_err(|error| error.of_sequence(*sequence))
 }
 
 pub(crate) fn decode(tag: u8, fields: &[u8]) -> Result<EngineCommand, WireError> {
-    if tag == START { decode_start(fields) } else { decode_tagged(tag, fields) }
+    match tag {
+        OTHER => positional::decode_fields(fields),
+        START => decode_start(fields),
+        _ => Err(WireError::Tag(tag)),
+    }
 }
 
 fn encode_start(sequence: u64, request: &Request, frame: &mut Vec<u8>) -> Result<(), WireError> {

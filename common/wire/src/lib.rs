@@ -24,3 +24,6 @@ mod stream_request;
 pub use error::WireError;
 pub use frame::{HEADER_BYTES, body_len, decode_body, encode, read_from, write_to};
 pub use message::Message;
+
+/// The version, and a digest of the sources of all messages. A node starts only an engine that names the same.
+pub const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("SOURCES_DIGEST"));

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand};
+use pomona_common::protocol::engine::DiskCacheSettings;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{ClassReason, Failure, FinishReason, ModelName, Request, Reuse, Sampling};
 
@@ -59,9 +59,9 @@ pub(crate) fn request(prompt: &[u32], sampling: Sampling) -> Request {
     }
 }
 
-/// The command that gives these salts a disk cache in `folder`, without limits that a test reaches.
-pub(crate) fn disk_cache(folder: &Path, scopes: &[u64]) -> EngineCommand {
-    EngineCommand::DiskCache(DiskCacheSettings {
+/// The settings that give these salts a disk cache in `folder`, without limits that a test reaches.
+pub(crate) fn disk_cache(folder: &Path, scopes: &[u64]) -> DiskCacheSettings {
+    DiskCacheSettings {
         folder: folder.display().to_string(),
         secret: [7; 32],
         max_bytes: 1 << 30,
@@ -69,7 +69,7 @@ pub(crate) fn disk_cache(folder: &Path, scopes: &[u64]) -> EngineCommand {
         max_age_s: 3600,
         daily_write_bytes: 1 << 30,
         scopes: scopes.iter().copied().collect(),
-    })
+    }
 }
 
 /// The sum of a sequence's events.

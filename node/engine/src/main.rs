@@ -110,6 +110,7 @@ fn main() -> anyhow::Result<ExitCode> {
             info["gpu_limit"] = backend.gpu_limit().into();
             info["mlx_library"] = device::mlx_library().into();
             info["protocol"] = pomona_common::protocol::PROTOCOL.into();
+            info["pomona"] = pomona_wire::BUILD.into();
             write_line(&info.to_string())?;
         }
         Some(Command::Greedy { model, tokens, count, chunk }) => {
@@ -151,10 +152,10 @@ fn backend() -> anyhow::Result<Backend> {
         .forcing(paths(FORCE_VARIABLE, FastPath::parse_variants)?))
 }
 
-/// The limits that the node has set; `None` under a node that knows none.
-fn launch_limits() -> anyhow::Result<Option<LaunchLimits>> {
+/// The limits that the node has set.
+fn launch_limits() -> anyhow::Result<LaunchLimits> {
     let limits = std::env::var(LAUNCH_LIMITS_VARIABLE).ok();
-    limits.map(|limits| limits.parse()).transpose().context(LAUNCH_LIMITS_VARIABLE)
+    limits.map_or_else(|| Ok(LaunchLimits::default()), |limits| limits.parse().context(LAUNCH_LIMITS_VARIABLE))
 }
 
 fn write_line(text: &str) -> anyhow::Result<()> {
@@ -162,7 +163,7 @@ fn write_line(text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn serve(backend: Backend, launch_limits: Option<LaunchLimits>) {
+fn serve(backend: Backend, launch_limits: LaunchLimits) {
     // Ctrl-C and service managers signal the engine too. It ends with its pipe instead, after saving its KV.
     for signal in [libc::SIGINT, libc::SIGTERM] {
         #[expect(unsafe_code, reason = "the standard library cannot ignore a signal")]
@@ -201,9 +202,7 @@ fn serve(backend: Backend, launch_limits: Option<LaunchLimits>) {
     });
     let mut worker = Worker::new(backend, event_sender);
     worker.bar_users_of(WrongBlocks::parse(&std::env::var(WRONG_CHECKS_VARIABLE).unwrap_or_default()));
-    if let Some(limits) = launch_limits {
-        worker.limit_launches(limits);
-    }
+    worker.limit_launches(launch_limits);
     if std::env::var_os(NO_PERIODIC_CANARY_VARIABLE).is_some() {
         worker.skip_periodic_canary();
     }

@@ -18,6 +18,7 @@
 //! | `tuning` | trials in idle time, and the variants of running steps |
 //!
 //! This file orders commands and steps, `recover.rs` what follows a failed one, and `upkeep.rs` the work between two steps.
+//! `settings.rs` applies the node's settings.
 
 mod answers;
 mod budget;
@@ -42,6 +43,7 @@ mod sampling;
 mod scores;
 mod sequence;
 mod sequences;
+mod settings;
 mod stage;
 mod stage_intake;
 pub mod stats;
@@ -55,7 +57,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::Duration;
 
 use pomona_common::machine::launch_limits::LaunchLimits;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, EngineReadings, EngineSettings};
 use pomona_common::{EngineKnobs, FinishReason, GenerationEvent, ModelName, Request, Task};
 use pomona_sched::{Decision, Scheduler, SequenceId, Step, Tier};
 
@@ -100,8 +102,7 @@ pub struct Worker {
     buffers: Buffers,
     transfers: KvTransfers,
     tuner: Tuner,
-    /// Whether the node knows [`StepFailed`](pomona_common::Failure::StepFailed). Such nodes begin with `TuningFolder`.
-    reports_failed_steps: bool,
+    settings: EngineSettings,
     has_periodic_canary: bool,
     /// Slices of steps and images, parts of loads and pieces of KV that were done.
     progress: u64,
@@ -134,7 +135,7 @@ impl Worker {
             transfers: KvTransfers::new(&build, &backend),
             answers: Answers::new(build),
             tuner: Tuner::default(),
-            reports_failed_steps: false,
+            settings: EngineSettings::default(),
             has_periodic_canary: true,
             progress: 0,
             busy_at: Duration::ZERO,
@@ -142,10 +143,9 @@ impl Worker {
         }
     }
 
-    /// Keeps launches within a node's limits, and reports the GPU's failures to it, from which it learns them.
+    /// Keeps launches within the limits that a node has learnt from the GPU's failures.
     pub fn limit_launches(&mut self, limits: LaunchLimits) {
         self.scheduler.set_launch_limits(limits);
-        self.events.reports_device_failures = true;
     }
 
     /// Refuses to load the models that use these blocks.
@@ -217,31 +217,14 @@ impl Worker {
 
     fn handle_command(&mut self, command: EngineCommand) -> Result<(), Disconnected> {
         match command {
-            EngineCommand::Load { model, folder } => self.load(model, folder)?,
-            EngineCommand::ModelOptions { model, options } => self.loads.set_options(model, options),
+            EngineCommand::Configure(settings) => self.configure(*settings),
+            EngineCommand::Load { model, folder, options } => self.load(model, folder, options)?,
             EngineCommand::Unload(model) => self.unload(model)?,
             EngineCommand::Start { sequence, request } => self.start(sequence, *request)?,
             EngineCommand::Cancel { sequence } => self.cancel(sequence)?,
-            EngineCommand::Knobs(knobs) => self.set_knobs(knobs),
-            EngineCommand::AutomaticBudget { memory_bytes } => {
-                self.budget.make_automatic(memory_bytes);
-                self.update_budget();
-            }
-            EngineCommand::MemoryShare(percent) => {
-                self.budget.set_share(percent);
-                self.update_budget();
-            }
             EngineCommand::Reserve { model, bytes } => {
                 self.loads.set_dormant(model, bytes);
                 self.update_budget();
-            }
-            EngineCommand::Pace(percent) => self.scheduler.set_pace(percent),
-            EngineCommand::AgentPace(percent) => self.scheduler.set_agent_pace(percent),
-            EngineCommand::Short(is_short) => self.set_memory_pressure(is_short),
-            EngineCommand::Slos(slos) => self.scheduler.set_slos(&slos),
-            EngineCommand::Speculation(is_on) => self.scheduler.set_speculation(is_on),
-            EngineCommand::DiskCache(settings) => {
-                self.transfers.disk.configure(settings, &mut self.scheduler)
             }
             EngineCommand::FetchKv { sequence, socket } => {
                 self.transfers.copies.expect_fetch(sequence, &socket);
@@ -253,27 +236,20 @@ impl Worker {
             EngineCommand::ServeKv { socket, model, weights, salt } => {
                 self.transfers.serves.begin(&socket, model, weights, salt)
             }
-            EngineCommand::TuningFolder(folder) => {
-                self.tuner.folder = Some(folder.into());
-                self.reports_failed_steps = true;
-            }
-            EngineCommand::MayTune(is_allowed) => self.tuner.pace.allow(is_allowed, self.clock.now()),
             EngineCommand::Report => self.report()?,
-            EngineCommand::ReportSpeeds => {
-                let speeds = self.models.speeds(&self.scheduler, self.clock.now());
-                self.events.send(EngineEvent::Speeds(speeds))?;
-            }
         }
         Ok(())
     }
 
     fn report(&mut self) -> Result<(), Disconnected> {
-        self.events.send(EngineEvent::Progress(self.progress))?;
         self.send_capacity()?;
-        let report = self.answers.report(&self.models, &self.sequences, &mut self.scheduler);
-        self.events.send(EngineEvent::Report(Box::new(report)))?;
-        let percent = self.steps.times.steadiness_percent(self.clock.now());
-        self.events.send(EngineEvent::Steadiness(percent))
+        let now = self.clock.now();
+        self.events.send(EngineEvent::Report(Box::new(EngineReadings {
+            speeds: self.models.speeds(&self.scheduler, now),
+            report: self.answers.report(&self.models, &self.sequences, &mut self.scheduler),
+            progress: self.progress,
+            steadiness: self.steps.times.steadiness_percent(now),
+        })))
     }
 
     fn start(&mut self, id: SequenceId, request: Request) -> Result<(), Disconnected> {

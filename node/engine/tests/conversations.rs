@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use mlx_rs::Dtype;
 use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::protocol::engine::EngineSettings;
 use pomona_common::{EngineKnobs, Hints, Request, Sampling, Task};
 use pomona_engine::kv::KvSlabs;
 use pomona_sched::BLOCK_TOKENS;
@@ -200,7 +201,7 @@ fn a_prewarmed_question_gets_the_uncached_answer() {
 /// Runs requests in a new engine on a cache folder that the salts 1 and 2 may use.
 fn run_after_restart(tiny: &str, folder: &Path, requests: &[Request]) -> Vec<Answer> {
     let mut engine = Engine::start_on(tiny, EngineKnobs::default(), Dtype::Float32, true);
-    engine.send(disk_cache(folder, &[1, 2]));
+    engine.configure(EngineSettings { disk_cache: Some(disk_cache(folder, &[1, 2])), ..EngineSettings::default() });
     run(&mut engine, 0, requests, None)
 }
 

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, EngineSettings, ModelOptions};
 use pomona_common::{EngineKnobs, Request};
 use pomona_engine::runtime::backend::Backend;
 use pomona_engine::worker::Worker;
@@ -65,8 +65,9 @@ impl Engine {
 
     /// Sets the knobs, and waits until the model in `folder` is loaded.
     pub(crate) fn load(&mut self, folder: &Path, knobs: EngineKnobs) {
-        self.send(EngineCommand::Knobs(knobs));
-        self.send(EngineCommand::Load { model: model_name(), folder: folder.display().to_string() });
+        self.configure(EngineSettings { knobs, ..EngineSettings::default() });
+        let (folder, options) = (folder.display().to_string(), ModelOptions::default());
+        self.send(EngineCommand::Load { model: model_name(), folder, options });
         loop {
             match self.next_event() {
                 EngineEvent::Loaded { .. } => return,
@@ -74,6 +75,10 @@ impl Engine {
                 _ => {}
             }
         }
+    }
+
+    pub(crate) fn configure(&self, settings: EngineSettings) {
+        self.send(EngineCommand::Configure(Box::new(settings)));
     }
 
     pub(crate) fn send(&self, command: EngineCommand) {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::report::{ClassReport, EngineBuild, EngineReport, LoadedModel};
 use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds};
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, EngineReadings, EngineSettings};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::{
     Accounting, Class, EngineKnobs, Failure, FinishReason, ModelName, Request, Task, Vectors, limits,
@@ -29,9 +29,7 @@ const COMMAND_QUEUE_CAPACITY: usize = 4096;
 
 struct Echo<W> {
     step: Duration,
-    knobs: EngineKnobs,
-    pace: u32,
-    agent_pace: u32,
+    settings: EngineSettings,
     /// Percent of a step that paced agents have earned.
     agent_credit: u32,
     models: BTreeMap<ModelName, LoadedModel>,
@@ -169,9 +167,7 @@ impl<W: Write> Echo<W> {
     fn new(step: Duration, output: W) -> Self {
         Self {
             step,
-            knobs: EngineKnobs::default(),
-            pace: 100,
-            agent_pace: 100,
+            settings: EngineSettings::default(),
             agent_credit: 0,
             models: BTreeMap::new(),
             widths: BTreeMap::new(),
@@ -184,7 +180,7 @@ impl<W: Write> Echo<W> {
 
     fn handle_command(&mut self, command: EngineCommand) -> Result<(), WireError> {
         match command {
-            EngineCommand::Load { model, folder } => {
+            EngineCommand::Load { model, folder, .. } => {
                 self.widths.insert(model.clone(), width_of(Path::new(&folder)).unwrap_or(1));
                 self.models.insert(model.clone(), LoadedModel::default());
                 self.send(&EngineEvent::Loaded { model })
@@ -199,7 +195,7 @@ impl<W: Write> Echo<W> {
             },
             EngineCommand::Cancel { sequence } => match self.running.remove(&sequence) {
                 Some((request, emitted)) => {
-                    let accounting = Self::accounting((&self.knobs, self.step), &request, emitted);
+                    let accounting = Self::accounting((&self.settings.knobs, self.step), &request, emitted);
                     self.totals.entry(request.class).or_default().cancelled +=
                         u64::from(is_counted(&request));
                     let reason = FinishReason::Cancelled;
@@ -207,38 +203,20 @@ impl<W: Write> Echo<W> {
                 }
                 None => Ok(()),
             },
-            EngineCommand::Knobs(knobs) => {
-                self.knobs = knobs;
+            // The echo makes no heat, so under a pace it only reports the slots that an engine would have left.
+            EngineCommand::Configure(settings) => {
+                self.settings = *settings;
                 Ok(())
             }
-            // It makes no heat, so it only reports the slots that an engine would have left, and stands still.
-            EngineCommand::Pace(percent) => {
-                self.pace = percent;
-                Ok(())
-            }
-            EngineCommand::AgentPace(percent) => {
-                self.agent_pace = percent.min(100);
-                Ok(())
-            }
-            // Nothing waits here, and nothing takes memory.
-            EngineCommand::Slos(_)
-            | EngineCommand::Short(_)
-            | EngineCommand::AutomaticBudget { .. }
-            | EngineCommand::MemoryShare(_)
-            | EngineCommand::Reserve { .. }
-            | EngineCommand::Speculation(_)
-            | EngineCommand::DiskCache(_)
+            // Nothing takes memory here.
+            EngineCommand::Reserve { .. }
             | EngineCommand::FetchKv { .. }
             | EngineCommand::ServeKv { .. }
-            | EngineCommand::TuningFolder(_)
-            | EngineCommand::MayTune(_)
-            | EngineCommand::FetchStages { .. }
-            | EngineCommand::ModelOptions { .. } => Ok(()),
-            EngineCommand::ReportSpeeds => self.send(&EngineEvent::Speeds(self.speeds())),
+            | EngineCommand::FetchStages { .. } => Ok(()),
             EngineCommand::Report => {
-                self.send(&EngineEvent::Progress(self.steps))?;
-                let report = self.report();
-                self.send(&EngineEvent::Report(Box::new(report)))
+                let (report, speeds) = (self.report(), self.speeds());
+                let readings = EngineReadings { report, progress: self.steps, speeds, steadiness: None };
+                self.send(&EngineEvent::Report(Box::new(readings)))
             }
         }
     }
@@ -291,7 +269,7 @@ impl<W: Write> Echo<W> {
         }
         EngineReport {
             build: build(),
-            knobs: self.knobs.paced(self.pace),
+            knobs: self.settings.knobs.paced(self.settings.batch_pace),
             models,
             classes,
             steps: self.steps,
@@ -317,7 +295,7 @@ impl<W: Write> Echo<W> {
         if !self.running.values().all(|(request, _)| is_agent(request)) {
             return false;
         }
-        self.agent_credit += self.agent_pace;
+        self.agent_credit += self.settings.agent_pace;
         let rests = self.agent_credit < 100;
         self.agent_credit %= 100;
         rests
@@ -329,8 +307,8 @@ impl<W: Write> Echo<W> {
         }
         self.steps += 1;
         let mut events = Vec::new();
-        let is_stopped = |class| class == Class::Batch && self.pace == 0;
-        let stands_still = |class: Class| self.knobs.class(class).is_paused() || is_stopped(class);
+        let is_stopped = |class| class == Class::Batch && self.settings.batch_pace == 0;
+        let stands_still = |class: Class| self.settings.knobs.class(class).is_paused() || is_stopped(class);
         for (sequence, (request, emitted)) in &mut self.running {
             if stands_still(request.class) {
                 continue;
@@ -348,7 +326,7 @@ impl<W: Write> Echo<W> {
 
             events.push((*sequence, output));
             if let Some(reason) = end {
-                let accounting = Self::accounting((&self.knobs, self.step), request, *emitted);
+                let accounting = Self::accounting((&self.settings.knobs, self.step), request, *emitted);
                 self.totals.entry(request.class).or_default().finished += count;
                 events.push((*sequence, GenerationEvent::Finished { reason, accounting }));
             }
@@ -398,7 +376,7 @@ mod tests {
     fn a_canary_is_not_reported_as_use_of_its_model() -> Result<(), Box<dyn std::error::Error>> {
         let model: ModelName = "m".parse()?;
         let mut echo = Echo::new(Duration::from_millis(1), Vec::new());
-        echo.handle_command(EngineCommand::Load { model: model.clone(), folder: String::new() })?;
+        echo.handle_command(EngineCommand::Load { model: model.clone(), folder: String::new(), options: Default::default() })?;
         let mut running_and_tokens = |request: Request| -> Result<(u32, u64), WireError> {
             echo.start(1, request)?;
             let running = echo.report().models[&model].running;

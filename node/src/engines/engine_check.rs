@@ -7,7 +7,7 @@
 //! | such a check misses narrowly, or throws | the engine starts |
 //! | no result in time, or another crash | the engine starts, and the next start of the node tests again |
 //! | the program has no `selftest` | the engine starts |
-//! | its libraries do not load, its first product is wrong, or it names another protocol | no engine starts |
+//! | its libraries do not load, its first product is wrong, or it names another build | no engine starts |
 
 mod command;
 mod record;
@@ -124,7 +124,7 @@ mod tests {
 
     use pomona_common::machine::report::EngineBuild;
     use pomona_common::machine::selftest::KernelCheck;
-    use pomona_common::protocol::PROTOCOL;
+    use pomona_wire::BUILD;
 
     use super::*;
 
@@ -189,7 +189,7 @@ mod tests {
         }
 
         fn set_backend(&self, backend: &str) {
-            let info = serde_json::json!({ "backend": backend, "mlx_library": self.path("mlx/libmlx"), "protocol": PROTOCOL });
+            let info = serde_json::json!({ "backend": backend, "mlx_library": self.path("mlx/libmlx"), "pomona": BUILD });
             self.write("info", &format!("echo '{info}'"));
         }
 
@@ -294,7 +294,7 @@ mod tests {
     async fn gpu_limit_is_read_but_excluded_from_build_identity() {
         let engine = StandIn::new();
         for limit in [1_u64 << 30, 2 << 30] {
-            engine.write("info", &format!("echo '{{\"gpu_limit\": {limit}, \"protocol\": {PROTOCOL}}}'"));
+            engine.write("info", &format!("echo '{{\"gpu_limit\": {limit}, \"pomona\": \"{BUILD}\"}}'"));
             assert_eq!(info(&engine.path("engine")).await.unwrap().gpu_limit, Some(limit));
             assert_eq!(engine.start().await.1, 1);
         }
@@ -309,11 +309,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_engine_of_another_protocol_is_refused() {
+    async fn an_engine_of_another_build_is_refused() {
         let engine = StandIn::new();
-        for (info, protocol) in [("{}", 0), (r#"{"protocol": 29}"#, 29), (r#"{"protocol": 31}"#, 31)] {
+        let same_version = format!(r#"{{"pomona": "{}+0"}}"#, env!("CARGO_PKG_VERSION"));
+        for info in ["{}", r#"{"protocol": 30}"#, &same_version] {
             engine.write("info", &format!("echo '{info}'"));
-            assert_eq!(engine.start().await, (Err(EngineFault::OtherProtocol(protocol)), 0));
+            assert_eq!(engine.start().await, (Err(EngineFault::OtherBuild), 0));
         }
     }
 

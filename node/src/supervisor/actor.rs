@@ -32,7 +32,7 @@ use super::process::EngineProgram;
 use super::prompts::Prompts;
 use super::self_test::{SelfTest, Tested};
 use super::sequences::{Demand, Sequences};
-use super::settings::{Changed, Settings};
+use super::settings::Settings;
 use super::status::EngineStatus;
 use super::view::EngineView;
 use super::{Message, Setup};
@@ -149,7 +149,10 @@ impl Actor {
                     None => self.on_engine_end().await,
                 },
                 demand = self.sequences.next_demand() => self.on_demand(demand),
-                changed = self.settings.changed() => self.on_settings_changed(changed),
+                () = self.settings.changed() => {
+                    self.configure_engine();
+                    self.reconcile();
+                }
                 Ok(()) = stored.changed() => {
                     self.models.forget_outdated_failures();
                     self.reconcile();
@@ -260,7 +263,7 @@ impl Actor {
             return;
         }
         // A client that was told when to return may come before the tick that ends the limit.
-        self.limit_memory();
+        self.configure_engine();
         self.settings.restrict(&mut request);
         request.hints.stays_off_disk =
             self.idle_policy.is_laptop(&self.shared.machine) && !request.came_to(self.node);
@@ -296,8 +299,9 @@ impl Actor {
         self.device_failures.gpu_limits().refusal(request, context)
     }
 
-    fn limit_memory(&mut self) {
-        self.settings.limit_memory(&self.device_failures.gpu_limits(), self.engine.process());
+    fn configure_engine(&mut self) {
+        self.settings.limit_memory(&self.device_failures.gpu_limits());
+        self.settings.send(self.engine.process());
     }
 
     fn on_demand(&mut self, demand: Demand) {
@@ -305,16 +309,6 @@ impl Actor {
         match demand {
             Demand::Cancel(sequence) => self.sequences.cancel(sequence, engine),
             Demand::ServeKv(pending) => self.sequences.serve_kv(pending, &self.models, engine),
-        }
-    }
-
-    fn on_settings_changed(&mut self, changed: Changed) {
-        match changed {
-            Changed::Instructions => {
-                self.settings.send_instructions(self.engine.process());
-                self.reconcile();
-            }
-            Changed::DiskCache => self.settings.send_disk_cache(self.engine.process()),
         }
     }
 
@@ -333,9 +327,9 @@ impl Actor {
         self.engine.start(&clearance);
         if let Some(engine) = self.engine.process() {
             self.kills.on_engine_start(engine.pid());
-            self.settings.on_engine_start(engine, &self.shared.machine);
+            self.settings.on_engine_start(&self.shared.machine);
             self.health = Health::default();
-            self.limit_memory();
+            self.configure_engine();
             self.reconcile();
         }
         self.publish();
@@ -376,11 +370,9 @@ impl Actor {
         }
         let has_models = self.has_models();
         let is_running_batch = self.is_running_paced_work();
-        self.settings.on_tick(self.engine.process(), &self.shared.machine, is_running_batch, has_models);
-        self.limit_memory();
-        let has_agents = self.sequences.has_agents();
-        let agent_pace = self.settings.pace_agents(self.engine.process(), &self.shared.machine, has_agents);
-        self.sequences.set_agent_pace(agent_pace);
+        self.settings.on_tick(&self.shared.machine, is_running_batch, self.sequences.has_agents(), has_models);
+        self.configure_engine();
+        self.sequences.set_agent_pace(self.engine.process().and(self.settings.agent_pace()));
         if let Some(engine) = self.engine.process() {
             let is_laptop = self.idle_policy.is_laptop(&self.shared.machine);
             // Other programs use an adopted server too.

@@ -24,7 +24,7 @@ impl Health {
     pub(super) fn observe(&mut self, event: &EngineEvent) {
         self.watchdog.heard();
         match event {
-            EngineEvent::Progress(done) => self.watchdog.progress(*done),
+            EngineEvent::Report(readings) => self.watchdog.progress(readings.progress),
             EngineEvent::Ready(build) => self.watchdog.ready(&build.backend),
             EngineEvent::Sequence { sequence, .. } if !self.is_canary(*sequence) => self.watchdog.worked(),
             EngineEvent::Loaded { .. } | EngineEvent::Unloaded(_) => self.watchdog.worked(),

@@ -354,8 +354,8 @@ impl Models {
     /// Gives an event the node's names. Reports lose the models that drain, so that coordinators prefer other nodes.
     pub(super) fn translate_event(&self, event: &mut EngineEvent) {
         self.loads.translate_event(event);
-        if let EngineEvent::Report(report) = event {
-            report.models.retain(|model, _| !self.changes.is_draining(model));
+        if let EngineEvent::Report(readings) = event {
+            readings.report.models.retain(|model, _| !self.changes.is_draining(model));
         }
     }
 

@@ -118,9 +118,7 @@ impl EngineProcess {
         self.is_mlx
     }
 
-    /// Asks for the speeds, and then for a report.
     pub(super) fn ask_for_report(&self) {
-        self.send(EngineCommand::ReportSpeeds);
         self.send(EngineCommand::Report);
     }
 

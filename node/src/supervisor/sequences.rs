@@ -159,7 +159,6 @@ impl Sequences {
         if request.class_reason == ClassReason::Canary {
             request.class_reason = ClassReason::Default;
         }
-        request.hints.wants_prefill_progress = matches!(request.task, Task::Generate | Task::Score);
 
         let sequence = self.next_number();
         let watched = events.clone();

@@ -7,7 +7,7 @@ mod overrides;
 use std::sync::Arc;
 
 use pomona_common::machine::gpu_limits::GpuLimits;
-use pomona_common::protocol::engine::EngineCommand;
+use pomona_common::protocol::engine::{EngineCommand, EngineSettings, FULL_SHARE};
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::{Class, EngineKnobs, Failure, ModelRecord, Request, ShedLevel, Slo, SloSet};
 use pomona_node_decide::tuning::{TuningConditions, TuningPermit};
@@ -28,9 +28,6 @@ use overrides::Overrides;
 const SHEDDING_RETRY_S: u32 = 30;
 /// Likewise while memory is short, which is checked every second and lasts for some.
 const SHORT_RETRY_S: u32 = 10;
-/// The pace of a new engine, in percent.
-const FULL_PACE: u32 = 100;
-const WHOLE_BUDGET: u32 = 100;
 
 pub(super) struct Settings {
     /// The configuration's knobs and service levels, which the cluster's replace.
@@ -38,26 +35,16 @@ pub(super) struct Settings {
     slos: SloSet,
     overrides: Overrides,
     automatic_kv_budget: bool,
-    /// Share of its memory budget that the engine was last told, in percent.
-    memory_share: u32,
     instructions: watch::Receiver<Instructions>,
     features: Features,
     pacer: Pacer,
-    /// Pace that the engine was last told, in percent.
-    pace: u32,
     /// `None` unless the owner asks for it.
     agent_pacer: Option<AgentPacer>,
-    agent_pace: u32,
-    /// Whether it was last told that memory is short.
-    is_short: bool,
     is_on_battery: bool,
     tuning_permit: TuningPermit,
-}
-
-/// The source of settings that has changed.
-pub(super) enum Changed {
-    Instructions,
-    DiskCache,
+    wanted: EngineSettings,
+    /// The last value that the engine's pipe took.
+    sent: EngineSettings,
 }
 
 impl Settings {
@@ -74,123 +61,94 @@ impl Settings {
             knobs,
             slos,
             automatic_kv_budget,
-            memory_share: WHOLE_BUDGET,
             instructions,
+            wanted: features.settings(),
             features,
             pacer: Pacer::default(),
-            pace: FULL_PACE,
             agent_pacer: paces_agents.then(AgentPacer::default),
-            agent_pace: FULL_PACE,
-            is_short: false,
             is_on_battery: false,
             tuning_permit: TuningPermit::default(),
+            sent: EngineSettings::default(),
         }
     }
 
-    /// Waits for new settings. Cancel-safe.
-    pub(super) async fn changed(&mut self) -> Changed {
+    /// Waits for new instructions, or new settings of the disk cache. Cancel-safe.
+    pub(super) async fn changed(&mut self) {
         tokio::select! {
-            Ok(()) = self.instructions.changed() => Changed::Instructions,
-            () = self.features.changed() => Changed::DiskCache,
+            Ok(()) = self.instructions.changed() => {}
+            Ok(()) = self.features.disk_cache.changed() => {}
+            else => std::future::pending().await,
+        }
+        self.follow_sources();
+    }
+
+    /// Sends the wanted settings unless the engine has them. A full queue takes them at a later call.
+    pub(super) fn send(&mut self, engine: Option<&EngineProcess>) {
+        if let Some(engine) = engine
+            && self.wanted != self.sent
+            && engine.send(EngineCommand::Configure(Box::new(self.wanted.clone())))
+        {
+            self.sent.clone_from(&self.wanted);
         }
     }
 
-    /// Configures a new engine.
-    pub(super) fn on_engine_start(&mut self, engine: &EngineProcess, machine: &MachineNow) {
-        self.pace = FULL_PACE;
-        self.agent_pace = FULL_PACE;
-        self.memory_share = WHOLE_BUDGET;
-        self.is_short = false;
-        self.features.start(engine);
-        self.send_budget(engine, machine);
-        self.send_instructions(Some(engine));
-        self.send_shortage(engine, machine);
+    /// Prepares the settings of a new engine.
+    pub(super) fn on_engine_start(&mut self, machine: &MachineNow) {
+        self.sent = EngineSettings::default();
+        self.wanted.is_short_of_memory = machine.is_short_of_memory();
+        self.follow_sources();
+        if self.automatic_kv_budget {
+            self.wanted.automatic_budget_of = machine.usable_memory();
+            if self.wanted.automatic_budget_of.is_none() {
+                let bytes = self.knobs.kv_budget_bytes;
+                tracing::warn!(bytes, "the machine's memory is unknown, using the default KV budget");
+            }
+        }
     }
 
-    /// Sends the knobs and the service levels: those on trial, else the cluster's, else the configuration's.
-    pub(super) fn send_instructions(&mut self, engine: Option<&EngineProcess>) {
-        let now = self.instructions.borrow_and_update();
-        let Some(engine) = engine else {
-            return;
-        };
+    /// Takes the disk cache's settings, and knobs and service levels: those on trial, else the cluster's, else the
+    /// configuration's.
+    fn follow_sources(&mut self) {
+        self.wanted.disk_cache.clone_from(&self.features.disk_cache.borrow());
+
+        let now = self.instructions.borrow();
         self.overrides.warn(now.agreed.knobs.as_ref(), now.agreed.slos.as_ref());
         let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
         let agreed = set.map(|set| self.knobs.with(set));
-        let mut knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
-        if self.is_on_battery {
-            knobs = knobs.without_overflow_slots();
-        }
-        let slos = now.agreed.slos.as_ref().unwrap_or(&self.slos).clone();
-        engine.send(EngineCommand::Knobs(knobs));
-        engine.send(EngineCommand::Slos(Box::new(slos)));
+        let knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
+        self.wanted.knobs = if self.is_on_battery { knobs.without_overflow_slots() } else { knobs };
+        self.wanted.slos.clone_from(now.agreed.slos.as_ref().unwrap_or(&self.slos));
     }
 
-    /// Sends the share of its memory budget that the engine has under these limits.
-    pub(super) fn limit_memory(&mut self, limits: &GpuLimits, engine: Option<&EngineProcess>) {
-        let share = limits.memory.as_ref().map_or(WHOLE_BUDGET, |limit| limit.percent);
-        let engine = engine.filter(|_| share != self.memory_share);
-
-        if engine.is_some_and(|engine| engine.send(EngineCommand::MemoryShare(share))) {
-            self.memory_share = share;
-        }
+    pub(super) fn limit_memory(&mut self, limits: &GpuLimits) {
+        self.wanted.memory_share = limits.memory.as_ref().map_or(FULL_SHARE, |limit| limit.percent);
     }
 
-    pub(super) fn send_disk_cache(&mut self, engine: Option<&EngineProcess>) {
-        if let Some(engine) = engine {
-            self.features.send_pending(engine);
-        }
-    }
-
-    /// Sends what has changed with the machine's readings. Pace and permit follow them without an engine too.
-    pub(super) fn on_tick(
-        &mut self,
-        engine: Option<&EngineProcess>,
-        machine: &MachineNow,
-        is_running_batch: bool,
-        has_models: bool,
-    ) {
-        let pace = self.next_pace(machine, is_running_batch);
-        let may_tune = self.may_tune(machine);
-        self.follow_supply(machine);
-        let Some(engine) = engine else {
-            return;
-        };
-        if pace != self.pace && engine.send(EngineCommand::Pace(pace)) {
-            self.pace = pace;
-        }
-        self.features.send_pending(engine);
-        self.send_shortage(engine, machine);
-        if let Some(may_tune) = may_tune {
-            // Without a target nothing is written: the folder may be about to be deleted.
-            self.features.permit_tuning(engine, may_tune && has_models);
-        }
-    }
-
-    fn follow_supply(&mut self, machine: &MachineNow) {
-        let is_on_battery = machine.power_state().is_some_and(|power| power.is_on_battery());
-        if is_on_battery == self.is_on_battery {
-            return;
-        }
-
-        self.is_on_battery = is_on_battery;
-        // The knobs are sent again as after new instructions.
-        self.instructions.mark_changed();
-    }
-
-    /// Sends the share of the engine's time for agents, and returns it if they are paced.
-    pub(super) fn pace_agents(
-        &mut self,
-        engine: Option<&EngineProcess>,
-        machine: &MachineNow,
-        has_agents: bool,
-    ) -> Option<u32> {
+    /// Follows the machine's readings, also without an engine.
+    pub(super) fn on_tick(&mut self, machine: &MachineNow, is_running_batch: bool, has_agents: bool, has_models: bool) {
         let comfort = self.instructions.borrow().comfort;
-        let pace = self.agent_pacer.as_mut()?.look(machine.warmth(), comfort, has_agents, machine.read_at());
-        let engine = engine?;
-        if pace != self.agent_pace && engine.send(EngineCommand::AgentPace(pace)) {
-            self.agent_pace = pace;
+        let works = is_running_batch && self.shed_level() < ShedLevel::Pause;
+        self.wanted.batch_pace = self.pacer.look(machine.warmth(), comfort, works, machine.read_at());
+        if let Some(pacer) = &mut self.agent_pacer {
+            self.wanted.agent_pace = pacer.look(machine.warmth(), comfort, has_agents, machine.read_at());
         }
-        (self.agent_pace < FULL_PACE).then_some(self.agent_pace)
+        self.wanted.is_short_of_memory = machine.is_short_of_memory();
+
+        if let Some(conditions) = self.conditions(machine) {
+            let is_allowed = self.tuning_permit.allows(&conditions, machine.read_at());
+            // Without a target nothing is written: the folder may be about to be deleted.
+            self.wanted.may_tune = is_allowed && self.features.tune && has_models;
+        }
+
+        let is_on_battery = machine.power_state().is_some_and(|power| power.is_on_battery());
+        if std::mem::replace(&mut self.is_on_battery, is_on_battery) != is_on_battery {
+            self.follow_sources();
+        }
+    }
+
+    /// The share of the engine's time for agents, if they are paced.
+    pub(super) fn agent_pace(&self) -> Option<u32> {
+        (self.sent.agent_pace < FULL_SHARE).then_some(self.sent.agent_pace)
     }
 
     /// Why background or batch work is refused now. Batch work that was begun elsewhere is accepted unless it would be
@@ -219,7 +177,7 @@ impl Settings {
 
     /// Whether the engine rests between steps, during which a chip may lower its clock.
     pub(super) fn is_paced(&self, is_running_batch: bool) -> bool {
-        (is_running_batch && self.pace < FULL_PACE) || self.agent_pace < FULL_PACE
+        (is_running_batch && self.sent.batch_pace < FULL_SHARE) || self.agent_pace().is_some()
     }
 
     /// Whether the machine may do paced work that no client has asked for.
@@ -230,20 +188,20 @@ impl Settings {
 
     /// Whether these settings may stall work of a class in a healthy engine.
     pub(super) fn may_stand(&self, class: Class) -> bool {
-        may_stand(class, self.shed_level(), self.pace, self.is_short)
+        may_stand(class, self.shed_level(), self.sent.batch_pace, self.sent.is_short_of_memory)
     }
 
     /// Publishes why batch work gets no time, by what the engine was told. Call it after the engine's report is in the view.
     pub(super) fn describe(&self, view: &mut EngineView, machine: &MachineNow) {
-        let spent_budget = self.instructions.borrow().comfort.filter(|_| self.pace == 0);
-        let cause = StallCause::of(self.is_short, self.shed_level(), spent_budget, machine.warmth().watts);
+        let spent_budget = self.instructions.borrow().comfort.filter(|_| self.sent.batch_pace == 0);
+        let cause = StallCause::of(self.sent.is_short_of_memory, self.shed_level(), spent_budget, machine.warmth().watts);
 
         // The engine's report shows a stall until its next one, and needs its cause for as long.
         view.stall_cause = cause.or(view.stall_cause.filter(|_| view.stalled_since.is_some()));
     }
 
     pub(super) fn has_disk_cache(&self, engine: &EngineProcess) -> bool {
-        self.features.has_disk_cache(engine)
+        engine.is_mlx() && self.wanted.disk_cache.as_ref().is_some_and(|cache| !cache.scopes.is_empty())
     }
 
     pub(super) fn interactive_slo(&self) -> Slo {
@@ -263,44 +221,6 @@ impl Settings {
 
     fn shed_level(&self) -> ShedLevel {
         self.instructions.borrow().shedding.shed_level
-    }
-
-    /// Tells a new engine to derive its KV budget, unless the configuration sets one.
-    fn send_budget(&self, engine: &EngineProcess, machine: &MachineNow) {
-        if !self.automatic_kv_budget {
-            return;
-        }
-        match machine.usable_memory() {
-            Some(memory_bytes) => {
-                engine.send(EngineCommand::AutomaticBudget { memory_bytes });
-            }
-            None => tracing::warn!(
-                bytes = self.knobs.kv_budget_bytes,
-                "the machine's memory is unknown, using the default KV budget"
-            ),
-        }
-    }
-
-    /// Tells the engine while the system is short of memory, so that it starts no background or batch work, even if
-    /// that was queued before.
-    fn send_shortage(&mut self, engine: &EngineProcess, machine: &MachineNow) {
-        let is_short = machine.is_short_of_memory();
-        if is_short != self.is_short && engine.send(EngineCommand::Short(is_short)) {
-            self.is_short = is_short;
-        }
-    }
-
-    /// The share of the engine's time for batch work that keeps the machine within its power budget.
-    fn next_pace(&mut self, machine: &MachineNow, is_running_batch: bool) -> u32 {
-        let comfort = self.instructions.borrow().comfort;
-        let works = is_running_batch && self.shed_level() < ShedLevel::Pause;
-        self.pacer.look(machine.warmth(), comfort, works, machine.read_at())
-    }
-
-    /// Whether the machine allows tuning now; `None` before its first reading.
-    fn may_tune(&mut self, machine: &MachineNow) -> Option<bool> {
-        let conditions = self.conditions(machine)?;
-        Some(self.tuning_permit.allows(&conditions, machine.read_at()))
     }
 
     fn conditions(&self, machine: &MachineNow) -> Option<TuningConditions> {

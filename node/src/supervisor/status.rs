@@ -73,23 +73,17 @@ impl EngineStatus {
         self.is_probed = true;
     }
 
-    pub(super) fn on_report(&mut self, report: EngineReport) {
+    pub(super) fn on_report(&mut self, report: EngineReport, speeds: ModelSpeeds, steps_percent: Option<u32>) {
         let since = self.stalled_since.unwrap_or_else(Instant::now);
         self.stalled_since = (report.standing() > 0).then_some(since);
         self.report = Some(Arc::new(report));
+        self.model_speeds = speeds;
+        self.steps_percent = steps_percent;
     }
 
     pub(super) fn on_capacity(&mut self, engine: EngineCapacity) {
         self.capacity.gpu_limit = engine.gpu_limit.or(self.capacity.gpu_limit);
         self.capacity.engine = Some(engine);
-    }
-
-    pub(super) fn on_speeds(&mut self, speeds: ModelSpeeds) {
-        self.model_speeds = speeds;
-    }
-
-    pub(super) fn on_steadiness(&mut self, percent: Option<u32>) {
-        self.steps_percent = percent;
     }
 
     pub(super) fn on_engine_exit(&mut self) {

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use pomona_common::machine::report::{EngineBuild, EngineReport, LoadedModel};
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, EngineReadings};
 use pomona_common::protocol::generation::{Chunk, GenerationEvent};
 use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_common::{Accounting, Failure, FinishReason, ModelName, Request, Task};
@@ -98,7 +98,7 @@ fn build() -> EngineBuild {
 impl<W: Write> Scripted<W> {
     fn obey(&mut self, command: EngineCommand) -> Outcome<()> {
         match command {
-            EngineCommand::Load { model, folder } => {
+            EngineCommand::Load { model, folder, .. } => {
                 let folder = pomona_store::ModelFolder::open(Path::new(&folder))?;
                 let bundle = pomona_store::text_bundle(&folder.path, &folder.config)?;
                 let vocabulary = Vocabulary::new(&bundle.tokenizer_json)?;
@@ -126,7 +126,6 @@ impl<W: Write> Scripted<W> {
                 for (sequence, prefill) in std::mem::take(&mut self.prefills) {
                     self.advance(sequence, prefill)?;
                 }
-                self.send(&EngineEvent::Progress(self.steps))?;
                 let models = self.models.keys().map(|model| (model.clone(), LoadedModel::default()));
                 let report = EngineReport {
                     build: build(),
@@ -134,25 +133,14 @@ impl<W: Write> Scripted<W> {
                     steps: self.steps,
                     ..EngineReport::default()
                 };
-                self.send(&EngineEvent::Report(Box::new(report)))
+                let readings = EngineReadings { report, progress: self.steps, ..EngineReadings::default() };
+                self.send(&EngineEvent::Report(Box::new(readings)))
             }
-            EngineCommand::AutomaticBudget { .. }
-            | EngineCommand::Knobs(_)
-            | EngineCommand::Pace(_)
-            | EngineCommand::AgentPace(_)
-            | EngineCommand::MemoryShare(_)
+            EngineCommand::Configure(_)
             | EngineCommand::Reserve { .. }
-            | EngineCommand::Slos(_)
-            | EngineCommand::Speculation(_)
-            | EngineCommand::DiskCache(_)
             | EngineCommand::FetchKv { .. }
             | EngineCommand::ServeKv { .. }
-            | EngineCommand::TuningFolder(_)
-            | EngineCommand::MayTune(_)
-            | EngineCommand::ReportSpeeds
-            | EngineCommand::FetchStages { .. }
-            | EngineCommand::ModelOptions { .. }
-            | EngineCommand::Short(_) => Ok(()),
+            | EngineCommand::FetchStages { .. } => Ok(()),
         }
     }
 

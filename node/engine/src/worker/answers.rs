@@ -112,7 +112,7 @@ impl Answers {
                 let awaited = || {
                     scheduler
                         .awaited_prefill_event(id, now)
-                        .filter(|_| sequence.request.hints.wants_prefill_progress)
+                        .filter(|_| sequence.shows_prefill())
                 };
                 events.send_for(id, prefill.or_else(awaited).unwrap_or(GenerationEvent::Progress))?;
             }

@@ -18,13 +18,11 @@ pub(crate) struct Disconnected;
 #[derive(Debug)]
 pub(crate) struct Events {
     sender: SyncSender<EngineEvent>,
-    /// Whether the node knows [`EngineEvent::DeviceFailed`].
-    pub(crate) reports_device_failures: bool,
 }
 
 impl Events {
     pub(crate) fn new(sender: SyncSender<EngineEvent>) -> Self {
-        Self { sender, reports_device_failures: false }
+        Self { sender }
     }
 
     /// Blocks while the node is slow.
@@ -47,8 +45,7 @@ impl Events {
 
     /// Tells the node of the GPU's error, with which the engine ends. The node then starts a new one.
     pub(crate) fn end_for_device(&self, message: &str, launch: Option<Launch>) -> Disconnected {
-        if self.reports_device_failures
-            && let Some(failure) = DeviceFailure::of(message, launch)
+        if let Some(failure) = DeviceFailure::of(message, launch)
         {
             let _ = self.send(EngineEvent::DeviceFailed(failure));
         }

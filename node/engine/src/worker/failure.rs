@@ -82,12 +82,11 @@ impl FailedStep {
         lane.recovery.note_failure(ids, cause, suspect)
     }
 
-    /// The failure of the sequences that get no retry, in a form that the node knows.
+    /// The failure of the sequences that get no retry.
     pub(crate) fn final_failure(
         &self,
         cause: &Cause,
         is_damaged: bool,
-        node_knows_failed_steps: bool,
     ) -> Failure {
         let model = &self.model;
         let detail = match cause {
@@ -99,12 +98,8 @@ impl FailedStep {
                 format!("MLX could not compute {model}, also on plain operations: {error}")
             }
         };
-        step_failure(detail, node_knows_failed_steps)
+        Failure::StepFailed { detail }
     }
-}
-
-pub(crate) fn step_failure(detail: String, node_knows_failed_steps: bool) -> Failure {
-    if node_knows_failed_steps { Failure::StepFailed { detail } } else { Failure::Internal { detail } }
 }
 
 /// Blames a fast path if this finished step has repaired a failed one.

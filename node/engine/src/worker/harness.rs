@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use mlx_rs::transforms::eval;
 use mlx_rs::{Array, Dtype};
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
+use pomona_common::protocol::engine::{EngineEvent, ModelOptions};
 use pomona_common::{Failure, GenerationEvent, Request, Sampling};
 use pomona_sched::SequenceId;
 use serde_json::{Value, json};
@@ -55,15 +55,13 @@ impl Engine {
     pub(super) fn on(backend: Backend, speculates: bool) -> Self {
         let (sender, events) = sync_channel(1024);
         let mut worker = Worker::new(backend, sender);
-        worker.reports_failed_steps = true;
-        worker.handle_command(EngineCommand::Speculation(speculates)).unwrap();
+        worker.change_settings(|settings| settings.speculates = speculates);
         Self { worker, events, started: 0, answers: BTreeMap::new() }
     }
 
     /// Loads a model as `tiny`, or returns why that failed.
     pub(super) fn load(&mut self, folder: &Path, options: ModelOptions) -> Result<(), String> {
-        self.worker.loads.set_options(model_name(), options);
-        self.worker.load(model_name(), folder.display().to_string()).unwrap();
+        self.worker.load(model_name(), folder.display().to_string(), options).unwrap();
         // A load would wait for further steps of the last answer.
         self.worker.steps.rest();
         self.worker.finish_loads();

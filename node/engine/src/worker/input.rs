@@ -105,6 +105,6 @@ mod tests {
         let failed =
             EngineEvent::Sequence { sequence: 7, event: GenerationEvent::Failed(Failure::EngineLost) };
         assert_eq!(events[1], failed);
-        assert_matches!(events.last(), Some(EngineEvent::Steadiness(_)), "{events:?}");
+        assert_matches!(events.last(), Some(EngineEvent::Report(_)), "{events:?}");
     }
 }

@@ -37,8 +37,6 @@ use crate::worker::mtp;
 pub(crate) struct Loads {
     backend: Backend,
     queue: VecDeque<Load>,
-    /// Options of models, until they are unloaded or their load fails.
-    options: BTreeMap<ModelName, ModelOptions>,
     /// Bytes that the load which has begun is expected to take.
     reserved_bytes: u64,
     /// Bytes that are kept for the next load of each dormant model.
@@ -52,6 +50,7 @@ pub(crate) struct Loads {
 pub(crate) struct Load {
     model: ModelName,
     folder: String,
+    options: ModelOptions,
     begun: Option<ModelLoading>,
     /// The thread that reads the vocabulary. If the load is dropped, the thread still ends within seconds.
     vocabulary: Option<JoinHandle<Result<Vocabulary, GrammarError>>>,
@@ -139,7 +138,6 @@ impl Loads {
         Self {
             backend,
             queue: VecDeque::new(),
-            options: BTreeMap::new(),
             reserved_bytes: 0,
             dormant: BTreeMap::new(),
             rejected: BTreeSet::new(),
@@ -154,14 +152,6 @@ impl Loads {
     /// Whether the first load has nothing to do until its vocabulary is read.
     pub(crate) fn await_vocabulary(&self) -> bool {
         self.queue.front().is_some_and(Load::awaits_vocabulary)
-    }
-
-    pub(crate) fn set_options(&mut self, model: ModelName, options: ModelOptions) {
-        self.options.insert(model, options);
-    }
-
-    pub(crate) fn options(&self, model: &ModelName) -> ModelOptions {
-        self.options.get(model).cloned().unwrap_or_default()
     }
 
     pub(crate) fn reserved_bytes(&self) -> u64 {
@@ -192,11 +182,12 @@ impl Loads {
     }
 
     /// Queues a load, unless the model has one.
-    pub(crate) fn push(&mut self, model: ModelName, folder: String) {
+    pub(crate) fn push(&mut self, model: ModelName, folder: String, options: ModelOptions) {
         if !self.queue.iter().any(|load| load.model == model) {
             self.queue.push_back(Load {
                 model,
                 folder,
+                options,
                 begun: None,
                 vocabulary: None,
                 vision: None,
@@ -215,13 +206,12 @@ impl Loads {
         self.queue.push_front(load);
     }
 
-    /// Drops the options of a model, and its load with the memory that it has reserved.
+    /// Drops the load of a model, with the memory that it has reserved.
     pub(crate) fn forget(&mut self, model: &ModelName) {
         if self.queue.front().is_some_and(|load| load.model == *model) {
             self.reserved_bytes = 0;
         }
         self.queue.retain(|load| load.model != *model);
-        self.options.remove(model);
     }
 
     pub(crate) fn note_rejected(&mut self, model: ModelName) {
@@ -240,7 +230,7 @@ impl Loads {
 
     /// Checks that a model fits, and decides on its drafter.
     pub(crate) fn plan(&self, load: &Load, room: Room, speculates: bool) -> anyhow::Result<LoadPlan> {
-        let options = self.options(&load.model);
+        let options = &load.options;
         let folder = ModelFolder::open(Path::new(&load.folder))?;
         let backend = self.backend_for(&folder, options.kv_bits)?;
         self.wrong_blocks.check(&folder, backend.quantizes_kv)?;

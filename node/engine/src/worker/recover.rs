@@ -71,7 +71,7 @@ impl Worker {
         }
         let had_nan = self.models.lane(model).is_some_and(|lane| lane.canary.had_nan_at_load());
         let is_damaged = *cause == Cause::NotFinite && had_nan;
-        let failure = failed.final_failure(cause, is_damaged, self.reports_failed_steps);
+        let failure = failed.final_failure(cause, is_damaged);
         for id in lost {
             self.scheduler.end(id);
             self.sequences.fail(id, failure.clone(), &self.events)?;
@@ -90,7 +90,7 @@ impl Worker {
             "{model} cannot answer, as {}: check the disk, then `pomona stop {model}` has it loaded again",
             error.what()
         );
-        let failure = failure::step_failure(detail, self.reports_failed_steps);
+        let failure = Failure::StepFailed { detail };
         for id in &failed.ids {
             if self.sequences.contains(*id) {
                 self.scheduler.end(*id);

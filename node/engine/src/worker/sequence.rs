@@ -106,11 +106,16 @@ impl Sequence {
         self.reuse.disk_tokens = self.reuse.disk_tokens.saturating_sub(lost - lost_of_peer);
     }
 
-    /// `None` unless it is in its prefill, and its node wants to know how far that is.
+    /// `None` unless the sequence is in its prefill, and [shows that](Self::shows_prefill).
     pub(crate) fn prefill_so_far(&self, share_of_step: f64, now: Duration) -> Option<PrefillSoFar> {
-        let is_wanted = self.request.hints.wants_prefill_progress && self.first_token.is_none();
+        let is_wanted = self.shows_prefill() && self.first_token.is_none();
         let started = self.prefill_started.filter(|_| is_wanted)?;
         Some(PrefillSoFar { cached: self.cached, elapsed: now.saturating_sub(started), share_of_step })
+    }
+
+    /// Whether a client may wait for the prefill's progress.
+    pub(crate) fn shows_prefill(&self) -> bool {
+        matches!(self.request.task, Task::Generate | Task::Score)
     }
 
     pub(crate) fn note_first_token(&mut self, now: Duration) {

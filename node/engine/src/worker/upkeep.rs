@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pomona_common::machine::capacity::MemoryBudget;
 use pomona_common::machine::device_failure::is_lost_compiler;
-use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::protocol::engine::{EngineEvent, ModelOptions};
 use pomona_common::{EngineKnobs, Failure, ModelName};
 
 use crate::runtime::device::describe_error;
@@ -20,11 +20,11 @@ use crate::worker::models::LoadedModel;
 use crate::worker::tuning::{self, PendingTrial};
 
 impl Worker {
-    pub(super) fn load(&mut self, model: ModelName, folder: String) -> Result<(), Disconnected> {
+    pub(super) fn load(&mut self, model: ModelName, folder: String, options: ModelOptions) -> Result<(), Disconnected> {
         if self.models.contains(&model) {
             return self.events.send(EngineEvent::Loaded { model });
         }
-        self.loads.push(model, folder);
+        self.loads.push(model, folder, options);
         Ok(())
     }
 

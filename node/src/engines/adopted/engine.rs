@@ -17,10 +17,10 @@ use pomona_common::lasting::EndOnPanic;
 use pomona_common::machine::report::ClassReport;
 use pomona_common::policy::callers::DISPLACED;
 use pomona_common::policy::timeouts::ProgressTimeouts;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, EngineReadings, EngineSettings};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
-    Class, EngineKnobs, Failure, FinishReason, ModelName, Request, SloSet, TextRequest, Turnover,
+    Class, Failure, FinishReason, ModelName, Request, TextRequest, Turnover,
 };
 use pomona_wire::WireError;
 use tokio::io::{AsyncWriteExt, BufReader, Stdout};
@@ -59,13 +59,8 @@ struct Running {
 }
 
 struct Adapter {
-    knobs: EngineKnobs,
-    slos: SloSet,
+    settings: EngineSettings,
     timeouts: ProgressTimeouts,
-    /// Percent of its slots that batch may have.
-    pace: u32,
-    /// Whether the system is short of memory.
-    is_short: bool,
     servers: BTreeMap<ModelName, Server>,
     queue: Queue,
     /// Turnover of each class at each server, since `began`.
@@ -105,11 +100,8 @@ async fn serve(timeouts: ProgressTimeouts) -> Result<(), WireError> {
     });
     let (updates, mut incoming) = mpsc::channel(QUEUE_CAPACITY);
     let mut adapter = Adapter {
-        knobs: EngineKnobs::default(),
-        slos: SloSet::default(),
+        settings: EngineSettings::default(),
         timeouts,
-        pace: 100,
-        is_short: false,
         servers: BTreeMap::new(),
         queue: Queue::default(),
         turnover: Default::default(),
@@ -145,7 +137,7 @@ impl Adapter {
 
     async fn handle_command(&mut self, command: EngineCommand) -> Result<(), WireError> {
         match command {
-            EngineCommand::Load { model, folder } => self.load(model, &folder).await,
+            EngineCommand::Load { model, folder, .. } => self.load(model, &folder).await,
             EngineCommand::Unload(model) => {
                 self.servers.remove(&model);
                 self.end_all_of(&model, "it was released").await?;
@@ -158,37 +150,16 @@ impl Adapter {
                 None => self.refuse_tokens(sequence, *request).await,
             },
             EngineCommand::Cancel { sequence } => self.cancel(sequence).await,
-            EngineCommand::Knobs(knobs) => {
-                self.knobs = knobs;
+            // Servers cannot be slowed down, so under a pace they get fewer requests at once.
+            EngineCommand::Configure(settings) => {
+                self.settings = *settings;
                 Ok(())
             }
-            // Servers cannot be slowed down, so they get fewer requests at once.
-            EngineCommand::Pace(percent) => {
-                self.pace = percent;
-                Ok(())
-            }
-            EngineCommand::Short(is_short) => {
-                self.is_short = is_short;
-                Ok(())
-            }
-            // Servers manage their own memory, cache and decoding.
-            EngineCommand::AutomaticBudget { .. }
-            | EngineCommand::Speculation(_)
-            | EngineCommand::DiskCache(_)
-            | EngineCommand::FetchKv { .. }
+            // Servers manage their own memory and cache.
+            EngineCommand::FetchKv { .. }
             | EngineCommand::ServeKv { .. }
-            | EngineCommand::TuningFolder(_)
-            | EngineCommand::MayTune(_)
-            | EngineCommand::ReportSpeeds
-            | EngineCommand::AgentPace(_)
-            | EngineCommand::MemoryShare(_)
             | EngineCommand::Reserve { .. }
-            | EngineCommand::FetchStages { .. }
-            | EngineCommand::ModelOptions { .. } => Ok(()),
-            EngineCommand::Slos(slos) => {
-                self.slos = *slos;
-                Ok(())
-            }
+            | EngineCommand::FetchStages { .. } => Ok(()),
             EngineCommand::Report => self.send_report().await,
         }
     }
@@ -198,9 +169,8 @@ impl Adapter {
         self.progress += 1;
         self.rescan_folders().await?;
         self.refuse_what_waited_too_long().await?;
-        self.send(&EngineEvent::Progress(self.progress)).await?;
-        let report = Box::new(self.report());
-        self.send(&EngineEvent::Report(report)).await
+        let readings = EngineReadings { report: self.report(), progress: self.progress, ..EngineReadings::default() };
+        self.send(&EngineEvent::Report(Box::new(readings))).await
     }
 
     async fn cancel(&mut self, sequence: u64) -> Result<(), WireError> {
@@ -211,7 +181,7 @@ impl Adapter {
         task.abort();
         self.class(job.request.class).cancelled += 1;
         let (reason, usage) = (FinishReason::Cancelled, None);
-        let event = Ended::Whole { reason, usage }.event(&job, began, self.knobs.version);
+        let event = Ended::Whole { reason, usage }.event(&job, began, self.settings.knobs.version);
         self.send_event(sequence, event).await
     }
 
@@ -256,7 +226,7 @@ impl Adapter {
             return self.send_event(sequence, GenerationEvent::Failed(failure)).await;
         };
 
-        let slo = *self.slos.class(request.class);
+        let slo = *self.settings.slos.class(request.class);
         if self.queue.ahead_of(&request) >= slo.queue {
             let retry_after_s = self.comes_in(&request, 1);
             let refusal = |detail: &str| {
@@ -280,7 +250,7 @@ impl Adapter {
             let running: Vec<_> = self.running.values().map(|one| TakenSlot::of(&one.job)).collect();
             let servers = &self.servers;
             let slots = |model: &ModelName| servers.get(model).map_or_default(Server::slots);
-            let knobs = self.knobs.entered(self.pace, self.is_short);
+            let knobs = self.settings.knobs.entered(self.settings.batch_pace, self.settings.is_short_of_memory);
             let Some((sequence, job)) = self.queue.next(&knobs, &running, slots) else {
                 return;
             };
@@ -338,7 +308,7 @@ impl Adapter {
                     None => ended,
                 };
                 let gone = ended.is_gone();
-                let event = ended.event(&running.job, running.began, self.knobs.version);
+                let event = ended.event(&running.job, running.began, self.settings.knobs.version);
                 self.send_event(sequence, event).await?;
                 match gone {
                     Some(why) => self.on_server(running.job.request.model, Err(why)).await,

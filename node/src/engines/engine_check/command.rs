@@ -8,7 +8,7 @@ use std::time::Duration;
 use pomona_common::machine::selftest::{
     DISABLE_VARIABLE, EngineSelftest, PROGRESS_VARIABLE, SelftestProgress,
 };
-use pomona_common::protocol::PROTOCOL;
+use pomona_wire::BUILD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -47,15 +47,15 @@ pub enum EngineFault {
     #[error("pomona-engine is of another version and lacks this command: install Pomona again")]
     Unsupported,
     #[error(
-        "pomona-engine is of another version, with protocol {0} instead of {PROTOCOL}: install Pomona again"
+        "pomona-engine is of another build than this program ({BUILD}): install Pomona again, or in a checkout run `cargo xtask build`"
     )]
-    OtherProtocol(u16),
+    OtherBuild,
 }
 
 impl EngineFault {
     /// Whether a serving engine would fail in the same way.
     pub(super) fn is_fatal(&self) -> bool {
-        matches!(self, Self::Spawn(_) | Self::Library { .. } | Self::Failed(_) | Self::OtherProtocol(_))
+        matches!(self, Self::Spawn(_) | Self::Library { .. } | Self::Failed(_) | Self::OtherBuild)
     }
 
     /// Reads the messages of the system's loader, which fails before the engine can report anything.
@@ -103,8 +103,8 @@ pub struct EngineInfo {
     pub mlx_library: Option<PathBuf>,
     /// Bytes that the GPU can work with.
     pub gpu_limit: Option<u64>,
-    /// Version of the protocol whose commands it knows.
-    pub protocol: u16,
+    /// The engine's [`BUILD`].
+    pub pomona: String,
 }
 
 impl EngineInfo {
@@ -137,10 +137,10 @@ impl Form {
 /// Lets the engine compute one product and describe itself.
 ///
 /// # Errors
-/// The engine gave no result, or is of another protocol than this program.
+/// The engine gave no result, or is of another build than this program.
 pub async fn info(program: &Path) -> Result<EngineInfo, EngineFault> {
     let info: EngineInfo = ask(Command::new(program).arg("info"), INFO_TIMEOUT, drop).await?;
-    if info.protocol == PROTOCOL { Ok(info) } else { Err(EngineFault::OtherProtocol(info.protocol)) }
+    if info.pomona == BUILD { Ok(info) } else { Err(EngineFault::OtherBuild) }
 }
 
 /// Lets the engine compare its blocks with their references. Failed checks are part of the result. Only the full form

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::machine::device_failure::DeviceFault;
-use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::protocol::engine::{EngineEvent, EngineReadings};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Failure, FinishReason, ModelName};
 use pomona_node_decide::reload::Remedy;
@@ -25,7 +25,6 @@ impl Actor {
             return;
         }
         match event {
-            EngineEvent::Progress(_) => {}
             EngineEvent::Ready(build) => tracing::info!(
                 backend = build.backend,
                 precision = build.precision,
@@ -56,10 +55,6 @@ impl Actor {
                 self.reconcile();
                 self.publish();
             }
-            EngineEvent::Steadiness(percent) => {
-                self.status.on_steadiness(percent);
-                self.diagnosis.on_steadiness(percent);
-            }
             EngineEvent::Prompt(step) => self.shared.prompts.note_step(&step),
             EngineEvent::Admitted(sequence) => {
                 self.sequences.on_slot(sequence, &self.shared.machine);
@@ -68,7 +63,6 @@ impl Actor {
             // The event that follows either publishes the view.
             EngineEvent::Capacity(capacity) => self.status.on_capacity(capacity),
             EngineEvent::LimitedContexts(contexts) => self.device_failures.on_limited_contexts(contexts),
-            EngineEvent::Speeds(speeds) => self.status.on_speeds(self.diagnosis.correct(speeds)),
             EngineEvent::Serves(pid) => {
                 self.check_server();
                 let suspect = self.models.suspect(self.status.report(), true);
@@ -77,15 +71,18 @@ impl Actor {
             }
             EngineEvent::DeviceFailed(failure) => self.device_failures.on_reported(failure),
             EngineEvent::Sequence { sequence, event } => self.on_sequence_event(sequence, event),
-            EngineEvent::Report(report) => {
-                if !report.models.is_empty() && !self.models.is_loading() {
-                    self.engine.on_serving();
-                }
-                self.models.on_report();
-                self.status.on_report(*report);
-                self.publish();
-            }
+            EngineEvent::Report(readings) => self.on_readings(*readings),
         }
+    }
+
+    fn on_readings(&mut self, EngineReadings { report, speeds, steadiness, .. }: EngineReadings) {
+        if !report.models.is_empty() && !self.models.is_loading() {
+            self.engine.on_serving();
+        }
+        self.models.on_report();
+        self.status.on_report(report, self.diagnosis.correct(speeds), steadiness);
+        self.diagnosis.on_steadiness(steadiness);
+        self.publish();
     }
 
     pub(super) async fn on_engine_end(&mut self) {

@@ -154,15 +154,9 @@ impl Loads {
         };
         let model = self.names.translate(name);
         let stored = self.stored();
-        if engine.is_mlx()
-            && let Some(options) =
-                self.settings.for_load(&record.name, &stored, |draft| self.store.path(draft))
-            && !engine.send(EngineCommand::ModelOptions { model: model.clone(), options })
-        {
-            return false;
-        }
+        let options = self.settings.for_load(&record.name, &stored, |draft| self.store.path(draft));
         let folder = folder.to_string_lossy().into_owned();
-        engine.send(EngineCommand::Load { model, folder })
+        engine.send(EngineCommand::Load { model, folder, options })
     }
 
     pub(super) fn send_unload(&self, name: &ModelName, engine: &EngineProcess) -> bool {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pomona_common::ModelName;
-use pomona_common::protocol::engine::EngineEvent;
+use pomona_common::protocol::engine::{EngineEvent, EngineReadings};
 
 #[derive(Debug, Default)]
 pub(super) struct EngineNames {
@@ -43,10 +43,9 @@ impl EngineNames {
             EngineEvent::LimitedContexts(contexts) => {
                 self.split_off_second(contexts);
             }
-            EngineEvent::Speeds(speeds) => {
+            EngineEvent::Report(readings) => {
+                let EngineReadings { report, speeds, .. } = &mut **readings;
                 self.split_off_second(speeds);
-            }
-            EngineEvent::Report(report) => {
                 for (model, second) in self.split_off_second(&mut report.models) {
                     if let Some(serving) = report.models.get_mut(&model) {
                         serving.running += second.running;
@@ -57,9 +56,7 @@ impl EngineNames {
             }
             EngineEvent::Ready(_)
             | EngineEvent::Sequence { .. }
-            | EngineEvent::Progress(_)
             | EngineEvent::Serves(_)
-            | EngineEvent::Steadiness(_)
             | EngineEvent::DeviceFailed(_)
             | EngineEvent::Admitted(_) => {}
         }

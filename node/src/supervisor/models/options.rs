@@ -26,14 +26,16 @@ impl ModelSettings {
         Self { configured, loaded_drafts: BTreeMap::new() }
     }
 
-    /// Options for a load that starts now; `None` for the default.
+    /// Options for a load that starts now.
     pub(super) fn for_load(
         &mut self,
         model: &ModelName,
         stored: &[ModelRecord],
         folder_of: impl Fn(&ModelName) -> PathBuf,
-    ) -> Option<ModelOptions> {
-        let config = self.configured.get(model)?;
+    ) -> ModelOptions {
+        let Some(config) = self.configured.get(model) else {
+            return ModelOptions::default();
+        };
         let draft = self.draft(model, stored);
         if let Some(record) = draft {
             self.loaded_drafts.insert(model.clone(), record.digests.weights.clone());
@@ -43,11 +45,10 @@ impl ModelSettings {
                 tracing::warn!(%model, %draft, "loading without the draft model, which is not stored here: see `pomona doctor`");
             }
         }
-        let options = ModelOptions {
+        ModelOptions {
             kv_bits: config.kv_bits,
             draft_folder: draft.map(|record| folder_of(&record.name).to_string_lossy().into_owned()),
-        };
-        (options != ModelOptions::default()).then_some(options)
+        }
     }
 
     /// Whether the model's draft model was pulled, replaced or removed since its latest load.
@@ -86,7 +87,8 @@ mod tests {
     }
 
     fn load(settings: &mut ModelSettings, model: &str, stored: &[ModelRecord]) -> Option<ModelOptions> {
-        settings.for_load(&model.parse().unwrap(), stored, |name| format!("/store/{name}").into())
+        let options = settings.for_load(&model.parse().unwrap(), stored, |name| format!("/store/{name}").into());
+        (options != ModelOptions::default()).then_some(options)
     }
 
     #[test]

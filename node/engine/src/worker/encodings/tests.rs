@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use mlx_rs::Dtype;
 use pomona_common::machine::selftest::FastPath;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
+use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{
     Class, ClassReason, EncoderInput, Encoding, EngineKnobs, Failure, FinishReason, ModelName, Request, Task,
@@ -99,13 +99,13 @@ impl Engine {
             // A GPU multiplies f32 with fewer bits, unless the program switches that off.
             tolerance: if Backend::detect().is_gpu() { 1e-2 } else { 3e-5 },
         };
-        engine.command(EngineCommand::Knobs(knobs()));
+        engine.worker.change_settings(|settings| settings.knobs = knobs());
         engine.load("tiny", folder.display().to_string());
         engine
     }
 
     fn load(&mut self, model: &str, folder: String) {
-        self.worker.load(model.parse().unwrap(), folder).unwrap();
+        self.worker.load(model.parse().unwrap(), folder, ModelOptions::default()).unwrap();
         self.worker.steps.rest();
         self.worker.finish_loads();
         let last = self.events.try_iter().last();
@@ -237,17 +237,17 @@ fn batch_work_obeys_the_pace_and_survives_preemption() {
         let mut engine = Engine::new(name, in_f32());
         engine.start_all(1, Class::Batch);
         engine.work(slices);
-        engine.command(EngineCommand::Pace(0));
+        engine.worker.change_settings(|settings| settings.batch_pace = 0);
         let progress = engine.worker.progress;
         engine.work(10);
         assert_eq!(engine.worker.progress, progress, "{name}");
         let mut without_batch = knobs();
         without_batch.batch.max_slots = 0;
-        engine.command(EngineCommand::Knobs(without_batch));
+        engine.worker.change_settings(|settings| settings.knobs = without_batch);
         engine.work(1);
         assert!(engine.worker.steps.passes().is_empty(), "{name}");
-        engine.command(EngineCommand::Knobs(knobs()));
-        engine.command(EngineCommand::Pace(100));
+        engine.worker.change_settings(|settings| settings.knobs = knobs());
+        engine.worker.change_settings(|settings| settings.batch_pace = 100);
         let results = engine.results();
         engine.assert_golden(&results[&1], 0..engine.goldens.len());
     }
@@ -316,7 +316,7 @@ fn an_encoder_is_reported_and_unloaded() {
     let (mut running, mut context) = (None, None);
     for event in engine.events.try_iter() {
         match event {
-            EngineEvent::Report(report) => running = Some(report.models[&model].running),
+            EngineEvent::Report(readings) => running = Some(readings.report.models[&model].running),
             EngineEvent::Capacity(capacity) => context = Some(capacity.contexts[&model]),
             _ => {}
         }

@@ -2,7 +2,6 @@ use std::path::Path;
 
 use mlx_rs::error::Exception;
 use pomona_common::machine::device_failure::DeviceFault;
-use pomona_common::machine::launch_limits::LaunchLimits;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
 use pomona_common::{Request, Sampling, Task};
@@ -170,13 +169,9 @@ fn an_error_of_mlx_is_retried_and_blames_nothing() {
 }
 
 #[test]
-fn a_gpu_error_ends_the_engine_and_is_reported_to_a_node_that_knows_such_reports() {
+fn a_gpu_error_ends_the_engine_and_is_reported() {
     let folder = with_long_context("plain");
-    for is_node_current in [false, true] {
-        let mut engine = exact(folder.path(), false);
-        if is_node_current {
-            engine.worker.limit_launches(LaunchLimits::default());
-        }
+    let mut engine = exact(folder.path(), false);
         let id = engine.start(request(&letters(50), Sampling::greedy()));
         engine.work_until(|worker| worker.sequences[id].answer.len() == 1);
 
@@ -188,8 +183,7 @@ fn a_gpu_error_ends_the_engine_and_is_reported_to_a_node_that_knows_such_reports
             EngineEvent::DeviceFailed(failure) => Some((failure.fault, failure.launch?.keys)),
             _ => None,
         });
-        assert_eq!(reported, is_node_current.then_some((DeviceFault::Watchdog, 50)));
-    }
+        assert_eq!(reported, Some((DeviceFault::Watchdog, 50)));
 }
 
 #[test]

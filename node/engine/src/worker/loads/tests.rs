@@ -25,7 +25,7 @@ fn options(kv_bits: Option<u8>) -> ModelOptions {
 fn converse(model: &Path, cache: &Path, kv_bits: Option<u8>, speculates: bool, ends: &[u32]) -> Answer {
     let mut engine = Engine::without_model(speculates, false, Some(7));
     engine.load(model, options(kv_bits)).unwrap();
-    engine.worker.handle_command(disk_cache(cache, &[1])).unwrap();
+    engine.worker.change_settings(|settings| settings.disk_cache = Some(disk_cache(cache, &[1])));
     for end in ends {
         engine.start(Request {
             hints: Hints { boundaries: vec![*end], ..Hints::default() },
@@ -54,7 +54,7 @@ fn other_models_answer_while_a_load_waits_for_its_vocabulary() {
     let second: ModelName = "second".parse().unwrap();
     let mut engine = Engine::without_model(false, false, None);
     engine.load(model.path(), options(None)).unwrap();
-    engine.worker.load(second.clone(), model.path().display().to_string()).unwrap();
+    engine.worker.load(second.clone(), model.path().display().to_string(), options(None)).unwrap();
     engine.worker.load_part().unwrap();
 
     // The vocabulary is held back until the test releases it.

@@ -1,5 +1,5 @@
 use mlx_rs::Dtype;
-use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
+use pomona_common::protocol::engine::ModelOptions;
 use pomona_common::{Class, ClassReason, EngineKnobs, Request, Sampling};
 use pomona_sched::SequenceId;
 
@@ -19,7 +19,7 @@ fn engine(tiny: &str, slice_ms: u32, pipelines: bool) -> Engine {
     let mut engine = Engine::on(backend, false);
     let mut knobs = EngineKnobs { slice_ms, ..EngineKnobs::default() };
     knobs.interactive.prefill_chunk = 32;
-    engine.worker.handle_command(EngineCommand::Knobs(knobs)).unwrap();
+    engine.worker.change_settings(|settings| settings.knobs = knobs);
     engine.load(with_long_context(tiny).path(), ModelOptions::default()).unwrap();
     engine
 }
@@ -83,7 +83,7 @@ fn overlapped_slices_write_their_kv_in_place() {
 #[test]
 fn slices_of_a_paced_prompt_or_beside_another_sequence_leave_the_gpu_idle() {
     let mut paced = engine("qwen3_5", 30, true);
-    paced.worker.handle_command(EngineCommand::AgentPace(50)).unwrap();
+    paced.worker.change_settings(|settings| settings.agent_pace = 50);
     let id = paced.start(long_prompt());
     assert!(!busy_rests(&mut paced, id).contains(&true));
 

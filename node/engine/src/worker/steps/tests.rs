@@ -7,7 +7,7 @@ use std::time::Duration;
 use mlx_rs::ops::concatenate;
 use mlx_rs::{Array, Dtype};
 use pomona_common::protocol::engine::ModelOptions;
-use pomona_common::{ClassReason, GenerationEvent, Request, Sampling};
+use pomona_common::{ClassReason, GenerationEvent, Request, Sampling, Task};
 use pomona_sched::Tier;
 use tempfile::TempDir;
 
@@ -67,14 +67,12 @@ fn interrupted(worker: &Worker) -> Option<(usize, usize)> {
 }
 
 #[test]
-fn a_prefill_reports_its_progress_only_to_a_node_that_wants_it() {
-    for is_wanted in [false, true] {
+fn a_prefill_reports_its_progress_only_if_a_client_waits() {
+    for (task, is_wanted) in [(Task::WarmUp { max_tokens: 1 }, false), (Task::Generate, true)] {
         simulated::start();
         let folder = with_six_heads(counting_with_errors(14).path());
         let mut engine = Engine::like_metal(folder.path(), Emulation::default());
-        let mut long = Request { max_tokens: 1, ..request(&counted(0..1200), Sampling::greedy()) };
-        long.hints.wants_prefill_progress = is_wanted;
-        engine.start(long);
+        engine.start(Request { max_tokens: 1, task, ..request(&counted(0..1200), Sampling::greedy()) });
 
         let mut reported = Vec::new();
         while !engine.worker.sequences.is_empty() {

@@ -102,7 +102,7 @@ mod tests {
             simulated::start();
             let mut engine = Engine::on(Backend::emulated(Emulation::default()), false);
             engine.load(folder.path(), ModelOptions::default()).unwrap();
-            engine.worker.handle_command(EngineCommand::AgentPace(25)).unwrap();
+            engine.worker.change_settings(|settings| settings.agent_pace = 25);
             let asked =
                 Request { class_reason, max_tokens: TOKENS, ..request(&letters(3), Sampling::greedy()) };
             let began = timeline::now();

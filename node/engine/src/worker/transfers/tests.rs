@@ -72,7 +72,7 @@ fn with_disk(model: &TempDir, folder: &Path) -> Engine {
 }
 
 fn add_disk(engine: &mut Engine, folder: &Path) {
-    engine.worker.handle_command(disk_cache(folder, &[0])).unwrap();
+    engine.worker.change_settings(|settings| settings.disk_cache = Some(disk_cache(folder, &[0])));
 }
 
 /// What happens to the source's bytes, at an offset.
@@ -319,7 +319,7 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
         let mut source = with_disk(&model, source_folder.path());
         let expected = source.run(vec![long.clone()]).remove(0);
         let name: ModelName = "tiny".parse().unwrap();
-        let load = EngineCommand::Load { model: name.clone(), folder: model.path().display().to_string() };
+        let load = EngineCommand::Load { model: name.clone(), folder: model.path().display().to_string(), options: ModelOptions::default() };
         for command in [EngineCommand::Unload(name), load] {
             source.worker.handle_command(command).unwrap();
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pomona_common::Sampling;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::{TuningRecord, Verdict};
-use pomona_common::protocol::engine::{EngineCommand, ModelOptions};
+use pomona_common::protocol::engine::ModelOptions;
 
 use crate::runtime::backend::Backend;
 use crate::runtime::emulation::{Emulation, Fault};
@@ -30,14 +30,11 @@ fn start(tiny: &str, folder: &Path, generation: u32, fault: Option<(FastPath, Fa
 fn start_on(backend: Backend, tiny: &str, folder: &Path) -> Engine {
     simulated::start();
     let mut engine = Engine::on(backend, true);
-    let knobs = pomona_common::EngineKnobs { kv_budget_bytes: 8 << 20, ..Default::default() };
-    for command in [
-        EngineCommand::Knobs(knobs),
-        EngineCommand::TuningFolder(folder.display().to_string()),
-        EngineCommand::MayTune(true),
-    ] {
-        engine.worker.handle_command(command).unwrap();
-    }
+    engine.worker.change_settings(|settings| {
+        settings.knobs.kv_budget_bytes = 8 << 20;
+        settings.tuning_folder = Some(folder.display().to_string());
+        settings.may_tune = true;
+    });
     engine.load(with_long_context(tiny).path(), ModelOptions::default()).unwrap();
     engine
 }
@@ -152,9 +149,9 @@ fn a_request_or_the_power_stops_the_tuner_and_it_resumes() {
     assert!(!(0..50).any(|_| idle(&mut engine)));
 
     idle_until(&mut engine, folder.path(), |record| record.running.is_some());
-    engine.worker.handle_command(EngineCommand::MayTune(false)).unwrap();
+    engine.worker.change_settings(|settings| settings.may_tune = false);
     assert!(!(0..1000).any(|_| idle(&mut engine)) && record(folder.path()).running.is_none());
-    engine.worker.handle_command(EngineCommand::MayTune(true)).unwrap();
+    engine.worker.change_settings(|settings| settings.may_tune = true);
     assert!(finish(&mut engine, folder.path()).crashes.is_empty());
 }
 

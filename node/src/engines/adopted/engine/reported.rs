@@ -41,7 +41,7 @@ impl Adapter {
         };
         EngineReport {
             build: build(),
-            knobs: self.knobs.entered(self.pace, self.is_short),
+            knobs: self.settings.knobs.entered(self.settings.batch_pace, self.settings.is_short_of_memory),
             models: up.map(model).collect(),
             classes: Class::ALL.into_iter().map(class).collect(),
             steps: self.progress,

@@ -3,6 +3,7 @@
 use std::assert_matches;
 
 use pomona_common::limits::KV_TRANSFER_STALL;
+use pomona_common::protocol::engine::DiskCacheSettings;
 use pomona_common::{Failure, FinishReason, GenerationEvent, NodeId, Task};
 use pomona_sched::SequenceId;
 use pomona_store::blocks::{clear, summarize};
@@ -215,11 +216,8 @@ fn a_copy_beyond_half_of_the_daily_writes_is_refused() {
     let lane = pair.source.worker.models.lane(&model_name()).unwrap();
     let bytes = u64::from(END) * lane.kv.cost().token;
     for (daily_write_bytes, files) in [(2 * bytes - 2, 0), (2 * bytes, 3)] {
-        let mut command = disk_cache(pair.folder.path(), &[0]);
-        if let EngineCommand::DiskCache(settings) = &mut command {
-            settings.daily_write_bytes = daily_write_bytes;
-        }
-        pair.target.worker.handle_command(command).unwrap();
+        let disk_cache = DiskCacheSettings { daily_write_bytes, ..disk_cache(pair.folder.path(), &[0]) };
+        pair.target.worker.change_settings(|settings| settings.disk_cache = Some(disk_cache));
         let ending = pair.copy(&request);
         let is_refused = matches!(ending, Err(Failure::Invalid { .. }));
         assert_eq!((is_refused, pair.files()), (files == 0, files), "{ending:?}");

@@ -46,7 +46,7 @@ fn set_budget(engine: &mut Engine, tokens: u64) {
         kv_budget_bytes: engine.worker.models.lane(&model_name()).unwrap().kv.cost().of(tokens),
         ..EngineKnobs::default()
     };
-    engine.worker.handle_command(EngineCommand::Knobs(knobs)).unwrap();
+    engine.worker.change_settings(|settings| settings.knobs = knobs);
 }
 
 /// Tokens of a turn that a new engine reads from disk.

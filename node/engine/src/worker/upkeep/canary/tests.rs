@@ -6,7 +6,7 @@ use std::time::Duration;
 use mlx_rs::Array;
 use pomona_common::machine::selftest::FastPath;
 use pomona_common::machine::tuning::Verdict;
-use pomona_common::protocol::engine::{EngineCommand, EngineEvent, ModelOptions};
+use pomona_common::protocol::engine::{EngineEvent, ModelOptions};
 use pomona_common::{Failure, GenerationEvent, Hints, Request, Sampling, Task};
 
 use crate::models::decoder::{Decoder, Mlp};
@@ -137,7 +137,7 @@ fn scores_from_spoiled_weights_are_not_continued() {
 fn an_unload_that_finds_spoiled_weights_lets_no_answer_continue() {
     let (model, disk) = (with_long_context(TINY), tempfile::tempdir().unwrap());
     let mut engine = Engine::like_metal(model.path(), Emulation::default());
-    engine.worker.handle_command(disk_cache(disk.path(), &[0])).unwrap();
+    engine.worker.change_settings(|settings| settings.disk_cache = Some(disk_cache(disk.path(), &[0])));
     engine.run(vec![turn(1100)]);
     let answering = engine.start(Request { max_tokens: 200, ..request(&[9, 10, 11], Sampling::greedy()) });
     engine.work_until(|worker| !worker.sequences[answering].answer.is_empty());
@@ -179,7 +179,7 @@ fn kv_of_spoiled_weights_reaches_no_disk() {
         for is_spoiled in [false, true] {
             let (model, disk) = (with_long_context(TINY), tempfile::tempdir().unwrap());
             let mut engine = Engine::like_metal(model.path(), Emulation::default());
-            engine.worker.handle_command(disk_cache(disk.path(), &[0])).unwrap();
+            engine.worker.change_settings(|settings| settings.disk_cache = Some(disk_cache(disk.path(), &[0])));
             if is_spoiled {
                 spoil_norm(&engine, FINITE);
             }
@@ -195,10 +195,10 @@ fn in_trial(model: &Path, records: &Path) -> Engine {
     simulated::start();
     let backend = Backend::emulated(Emulation::default()).without(FastPath::ON_PROBATION);
     let mut engine = Engine::on(backend, false);
-    let records = EngineCommand::TuningFolder(records.display().to_string());
-    for command in [records, EngineCommand::MayTune(true)] {
-        engine.worker.handle_command(command).unwrap();
-    }
+    engine.worker.change_settings(|settings| {
+        settings.tuning_folder = Some(records.display().to_string());
+        settings.may_tune = true;
+    });
     engine.load(model, ModelOptions::default()).unwrap();
     timeline::sleep(Duration::from_secs(10));
     assert!(engine.worker.tune(Duration::MAX).unwrap().is_zero());
