@@ -82,6 +82,7 @@ impl Attention {
                 .chain(about(Topic::Lease, machines::of_lease(node, now_s)))
                 .chain(about(Topic::Disk, machines::of_disk(node)))
                 .chain(about(Topic::ModelsFolder, machines::of_folder(node)))
+                .chain(about(Topic::OldVersions, machines::of_old_versions(node)))
                 .chain(about(Topic::UnsavedKeys, machines::of_unsaved_keys(node)))
                 .chain(about(Topic::Selftest, machines::of_selftest(node)))
                 .chain(about(Topic::Gpu, machines::of_gpu(node)));

@@ -6,7 +6,6 @@ use std::fmt;
 
 use pomona_common::machine::report::{NodeReport, split_blocked};
 use pomona_common::protocol::illness::Symptom;
-use pomona_common::protocol::join::UPDATE_REMEDY;
 use pomona_common::{ShedLevel, Watts};
 use pomona_decide::{Availability, Lease, Presence, ShedRecord, StalledBatch};
 use serde::{Deserialize, Serialize};
@@ -185,7 +184,10 @@ fn disconnected(facts: StateInputs<'_>) -> Option<(NodeState, Reason)> {
         "Pomona or the machine was shut down",
         "run `pomona up` there, or `pomona up --service` if it has a service",
     );
-    let refused = Reason::with_remedy(TOO_OLD, UPDATE_REMEDY);
+    let refused = Reason::with_remedy(
+        TOO_OLD,
+        "run `pomona update PACKAGE` there, or update it over SSH with `pomona node add`",
+    );
     Some(match facts.presence {
         Presence::Here => return None,
         Presence::Suspected => {

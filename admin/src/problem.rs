@@ -36,6 +36,7 @@ pub enum Topic {
     PlainHttp,
     TeamEndpoint,
     Versions,
+    OldVersions,
     JobStorage,
     Expiry,
     UnsavedKeys,

@@ -225,6 +225,9 @@ pub struct NodeStatus {
     /// The models that it stores and cannot read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreadable: Vec<ModelName>,
+    /// The models with which it answers in a version that an update has replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub old_versions: Vec<ModelName>,
     /// Why it cannot save the API keys, so that a restart would undo their withdrawal there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys_save_error: Option<String>,
@@ -391,6 +394,7 @@ impl NodeStatus {
             dormant: Vec::new(),
             folder_problem: None,
             unreadable: Vec::new(),
+            old_versions: Vec::new(),
             keys_save_error: None,
             selftest_problem: None,
             plain_http_port: None,

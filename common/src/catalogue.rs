@@ -60,7 +60,7 @@ impl ModelDigests {
         self.weights.ends_with(YES_NO_SUFFIX)
     }
 
-    /// Marks the digest of a fine-tune, so that coordinators keep it from nodes that apply no adapters.
+    /// Marks the digest of a fine-tune: the stored form of records has no field for that.
     pub fn of_weights_with_adapter(digest: &str) -> String {
         ADAPTER_PREFIX.chars().chain(digest.chars()).take(DIGEST_CHARS).collect()
     }

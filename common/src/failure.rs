@@ -26,22 +26,14 @@ pub enum Failure {
         model: String,
     },
     /// The model is in the catalogue, and no node serves it at the moment.
-    #[error("the model `{model}` {}: {detail}", unavailability(.detail))]
-    ModelNotLoaded { model: String, detail: String },
+    #[error("the model `{model}` {}: {detail}", .cause.predicate())]
+    ModelNotLoaded { model: String, cause: Absence, detail: String },
     /// Queue full or waited too long.
     #[error("the service is at capacity: {detail}")]
     Overloaded {
         /// Which bound was hit.
         detail: String,
         retry_after_s: u32,
-    },
-    /// Reserved: nothing sends it, and it keeps the positions of the later variants.
-    #[error("the request needs {needed} KV cache bytes and the budget is {budget}")]
-    TooLarge {
-        /// Bytes it would take.
-        needed: u64,
-        /// Size of the budget in bytes.
-        budget: u64,
     },
     /// The engine died under the request.
     #[error("the engine stopped while answering; send the request again")]
@@ -87,11 +79,7 @@ pub enum Failure {
     /// The GPU failed at this request, and the engine ended. The router that gets this counts the node, and passes on
     /// [`Failure::for_clients`].
     #[error("the engine could not compute the answer: {detail}")]
-    DeviceFailed {
-        detail: String,
-        /// Reserved for its position; always `None`.
-        too_long: Option<(u32, u32)>,
-    },
+    DeviceFailed { detail: String },
     /// The client has fallen so far behind its stream that the endpoint's buffer is full.
     #[error("the client reads the answer too slowly: read faster, or send the request without streaming")]
     SlowReader,
@@ -109,6 +97,35 @@ pub enum Failure {
         "this prompt has crashed the engines of two Macs, so it is refused for {minutes} min: change it, and see `pomona logs` on those Macs"
     )]
     CrashesEngines { minutes: u32 },
+    /// The output so far may come from spoiled weights, so the answer can only start again from nothing.
+    #[error(
+        "internal error: the model's weights were found spoiled during this answer, so it may be wrong; send the request again"
+    )]
+    SpoiledAnswer,
+    /// A healthy engine crashed again and again, and this request is the only suspect. Its endpoint counts the Mac.
+    #[error("internal error: the engine stopped at each attempt of this prompt")]
+    SuspectedPrompt,
+}
+
+/// Why a model of the catalogue does not answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Absence {
+    NotLoaded,
+    /// The model needs a plan, which the coordinators have no majority to commit. A node then loads the model by itself.
+    Unplanned,
+    /// The owner of the machine with the model declines other people's requests.
+    Declined,
+    /// The adopted server with the model has failed.
+    AdoptedServer,
+}
+
+impl Absence {
+    const fn predicate(self) -> &'static str {
+        match self {
+            Self::NotLoaded | Self::Unplanned => "is not loaded on any node yet",
+            Self::Declined | Self::AdoptedServer => "is unavailable",
+        }
+    }
 }
 
 /// The refusal of a request by a [temporary limit](crate::machine::gpu_limits).
@@ -142,17 +159,6 @@ pub enum AnswerFault {
     #[error("the model ended within its reasoning, and gave no answer: send the request again")]
     OnlyReasoning,
 }
-
-/// Marks a [`Failure::ModelNotLoaded`] as an owner's refusal. Every peer knows that variant, and asks other targets.
-const DECLINED: &str = "declined other people's requests";
-/// Marks a [`Failure::ModelNotLoaded`] as the error of an adopted server, likewise.
-pub const ADOPTED_SERVER: &str = "the server of this model";
-/// Marks a [`Failure::Internal`] as the end of a spoiled answer. Every peer knows that variant, and none resumes from it.
-const SPOILED_ANSWER: &str =
-    "the model's weights were found spoiled during this answer, so it may be wrong; send the request again";
-
-/// Marks a [`Failure::Internal`] as the loss of engines for which the request is the only suspect, likewise.
-const SUSPECTED_PROMPT: &str = "the engine stopped at each attempt of this prompt";
 
 /// Stable codes of invalid requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -210,13 +216,27 @@ impl Failure {
 
     /// A model of the catalogue that cannot answer here at the moment.
     pub fn not_loaded(model: &ModelName, detail: impl Into<String>) -> Self {
-        Failure::ModelNotLoaded { model: model.to_string(), detail: detail.into() }
+        Failure::absent(model, Absence::NotLoaded, detail)
+    }
+
+    pub fn absent(model: &ModelName, cause: Absence, detail: impl Into<String>) -> Self {
+        Failure::ModelNotLoaded { model: model.to_string(), cause, detail: detail.into() }
+    }
+
+    pub fn unplanned(model: &ModelName) -> Self {
+        Failure::absent(model, Absence::Unplanned, "the coordinators have no majority to place it")
+    }
+
+    pub const fn is_unplanned(&self) -> bool {
+        matches!(self, Failure::ModelNotLoaded { cause: Absence::Unplanned, .. })
     }
 
     /// The refusal of a request by the owner of the machine that has its model.
     pub fn declined(model: &ModelName, machine: &str) -> Self {
-        let detail = format!("the owner of {machine} {DECLINED} (`node.share`); pull it on another machine");
-        Failure::not_loaded(model, detail)
+        let detail = format!(
+            "the owner of {machine} declined other people's requests (`node.share`); pull it on another machine"
+        );
+        Failure::absent(model, Absence::Declined, detail)
     }
 
     /// A bug of ours. The detail must hold no secret and no prompt.
@@ -224,32 +244,18 @@ impl Failure {
         Failure::Internal { detail: detail.into() }
     }
 
-    /// The end of an answer whose output so far may come from spoiled weights. It can only start again from nothing.
-    pub fn spoiled_answer() -> Self {
-        Failure::internal(SPOILED_ANSWER)
-    }
-
-    pub fn is_spoiled_answer(&self) -> bool {
-        matches!(self, Failure::Internal { detail } if detail == SPOILED_ANSWER)
-    }
-
-    /// The end of a request at which a healthy engine crashed again and again. Its endpoint counts the Mac.
-    pub fn suspected_prompt() -> Self {
-        Failure::internal(SUSPECTED_PROMPT)
-    }
-
-    /// No machine can say at the moment whether a model sees.
-    pub fn vision_unknown(model: &ModelName) -> Self {
-        Failure::not_loaded(model, "no node has said whether it reads images; try again")
-    }
-
     /// Replaces [`Failure::DeviceFailed`] by the error on which clients act.
     #[must_use]
     pub fn for_clients(self) -> Self {
         match self {
-            Failure::DeviceFailed { detail, .. } => Failure::StepFailed { detail },
+            Failure::DeviceFailed { detail } => Failure::StepFailed { detail },
             other => other,
         }
+    }
+
+    /// Whether clients see an internal error, whose cause the log should have.
+    pub const fn is_internal(&self) -> bool {
+        matches!(self, Failure::Internal { .. } | Failure::SpoiledAnswer | Failure::SuspectedPrompt)
     }
 
     /// Whether the request is too long for the node that was asked, for good or for a while.
@@ -262,7 +268,6 @@ impl Failure {
         match self {
             Failure::ModelNotLoaded { .. }
             | Failure::Overloaded { .. }
-            | Failure::TooLarge { .. }
             | Failure::ContextExceeded { .. }
             | Failure::GpuLimited(_)
             | Failure::EngineLost
@@ -270,6 +275,8 @@ impl Failure {
             Failure::Invalid { .. }
             | Failure::UnknownModel { .. }
             | Failure::TimedOut { .. }
+            | Failure::SpoiledAnswer
+            | Failure::SuspectedPrompt
             | Failure::Internal { .. }
             | Failure::StepFailed { .. }
             | Failure::Unreachable { .. }
@@ -314,7 +321,6 @@ impl Failure {
             Failure::Overloaded { .. }
             | Failure::Invalid { .. }
             | Failure::UnknownModel { .. }
-            | Failure::TooLarge { .. }
             | Failure::ContextExceeded { .. }
             | Failure::TimedOut { .. }
             | Failure::StepFailed { .. }
@@ -326,6 +332,8 @@ impl Failure {
             | Failure::GpuLimited(_)
             | Failure::BadAnswer(_)
             | Failure::CrashesEngines { .. }
+            | Failure::SpoiledAnswer
+            | Failure::SuspectedPrompt
             | Failure::Internal { .. }
             | Failure::NoCloud { .. }
             | Failure::CloudLost { .. } => false,
@@ -335,11 +343,6 @@ impl Failure {
 
 fn shortened(name: &str) -> String {
     name.chars().take(limits::MODEL_NAME_CHARS).collect()
-}
-
-fn unavailability(detail: &str) -> &'static str {
-    let is_loaded = detail.contains(DECLINED) || detail.starts_with(ADOPTED_SERVER);
-    if is_loaded { "is unavailable" } else { "is not loaded on any node yet" }
 }
 
 fn with_no_cloud(detail: &str, why: &str) -> String {

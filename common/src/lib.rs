@@ -30,6 +30,7 @@ pub mod state_folder;
 mod store_key;
 mod turnover;
 pub mod unit;
+pub mod version_settings;
 pub mod vision;
 
 pub use batch::{BatchDialect, BatchEndpoint, BatchOwner};
@@ -67,7 +68,7 @@ pub use recently_used::RecentlyUsed;
 pub use request::cache_scope::CacheScope;
 pub use request::encoding::{EncoderInput, Encoding, Vectors};
 pub use request::text_request::{TextPart, TextPrompt, TextRequest, Usage};
-pub use request::{Hints, Request, Seek, Task};
+pub use request::{AnswerPlace, Hints, Request, Seek, Task};
 pub use state_folder::StateFolder;
 pub use store_key::StoreKey;
 pub use turnover::Turnover;

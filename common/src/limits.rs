@@ -208,7 +208,11 @@ pub const CONTACTS: usize = 256;
 /// Characters of a node's name.
 pub const NODE_NAME_CHARS: usize = 64;
 
+/// A frame of an admin call, or with a model's origin.
 pub const CONTROL_FRAME_BYTES: usize = 256 * 1024;
+/// A message between a node and a coordinator, before and after its compression. The largest is a store of [`MODELS`]
+/// models, each in an update and with all its replaced versions.
+pub const CONTROL_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 /// One frame with a request. For another program's server it has the body, and its text once more.
 pub const REQUEST_FRAME_BYTES: usize = 2 * CHAT_BODY_BYTES;
 /// A frame of a token stream.

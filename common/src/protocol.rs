@@ -11,6 +11,7 @@ pub mod folder_problem;
 pub mod generation;
 pub mod hub_origin;
 pub mod illness;
+pub mod instructions;
 pub mod join;
 pub mod kv_permit;
 pub mod model_use;
@@ -23,10 +24,11 @@ pub mod selftest_problem;
 pub mod stall;
 pub mod stall_cause;
 pub mod store;
+pub mod store_listing;
 pub mod stream_request;
 pub mod trial;
 pub mod weights;
 
-/// The version of the protocol between nodes, coordinators and engines. Any other is refused, so a change is a release
-/// for which all machines stop. Additions travel by name instead.
-pub const PROTOCOL: u16 = 30;
+/// The version of the protocol between nodes and coordinators. The handshake refuses any other. A new field of a value
+/// that travels by name keeps the number, and a changed meaning raises it.
+pub const PROTOCOL: u16 = 31;

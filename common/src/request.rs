@@ -137,6 +137,25 @@ pub enum Seek {
     At(NodeId),
 }
 
+/// The place of an answer, or of a list's part, among those of one client's request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AnswerPlace {
+    /// The client's request begins with it.
+    #[default]
+    First,
+    /// The client's request has begun.
+    Later,
+    /// As `Later`, and [`GUARANTEED_CHOICES`](crate::limits::GUARANTEED_CHOICES) earlier answers are still running.
+    Surplus,
+}
+
+impl AnswerPlace {
+    pub fn is_first(&self) -> bool {
+        *self == Self::First
+    }
+}
+
 /// The parts of a request that a peer may ignore.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -192,12 +211,8 @@ pub struct Hints {
     /// The request is a part of a list whose batch class is only a guess, and its key allows background work.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_background_share: bool,
-    /// The client's request has begun, and this is a later answer or part of it.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_later_answer: bool,
-    /// The answer was started beyond its request's [guaranteed ones](crate::limits::GUARANTEED_CHOICES).
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_surplus: bool,
+    #[serde(skip_serializing_if = "AnswerPlace::is_first")]
+    pub place: AnswerPlace,
     /// The nodes on which the request has [ended an engine](Failure::DeviceFailed).
     #[serde(skip_serializing_if = "is_zero")]
     pub failed_devices: u32,
@@ -284,7 +299,7 @@ impl Request {
 
     /// Whether the request is a list's further answer that has not begun, which loses nothing by a refusal.
     pub fn is_surplus(&self) -> bool {
-        self.hints.is_surplus && self.resume.is_empty()
+        self.hints.place == AnswerPlace::Surplus && self.resume.is_empty()
     }
 
     /// Whether the request generates text and is marked as interactive. Other requests must never keep it out.
@@ -315,12 +330,12 @@ impl Request {
 
     pub fn queue_claim(&self) -> QueueClaim {
         let is_internal = matches!(self.task, Task::Canary | Task::Copy { .. } | Task::Stage(_));
-        let is_rest = self.hints.is_job_line || self.hints.is_later_answer || !self.resume.is_empty();
+        let is_rest = self.hints.is_job_line || !self.hints.place.is_first() || !self.resume.is_empty();
         QueueClaim {
             caller: self.caller(),
             is_accepted: is_internal || is_rest,
             request: Some(self.id),
-            is_later_answer: self.hints.is_later_answer && self.task.encoding().is_none(),
+            is_later_answer: !self.hints.place.is_first() && self.task.encoding().is_none(),
         }
     }
 

@@ -50,8 +50,7 @@ pub struct VisionSpec {
     pub image_token: u32,
 }
 
-/// A way to turn pixels into tokens. `cell` is the side of one decoder token in pixels. New variants go last: their order is
-/// on the wire.
+/// A way to turn pixels into tokens. `cell` is the side of one decoder token in pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VisionFamily {

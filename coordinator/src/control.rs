@@ -2,16 +2,17 @@
 //! sends the requests and admin calls of its own endpoint through it.
 
 mod admin_proxy;
+mod facts;
 mod requests;
 pub(crate) mod sent_state;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pomona_api::{Backend, Suspension};
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_api::Suspension;
+use pomona_common::protocol::control::{CoordinatorMessage, Hello, NodeMessage, Report};
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
-use pomona_common::{Audience, KeyPrint, NodeId};
+use pomona_common::{KeyPrint, NodeId};
 use pomona_decide::{ClusterState, Command};
 use pomona_link::{
     Authority, CERTIFICATE_LIFE, FrameReceiver, FrameSender, LinkError, Role, Session, join, referral,
@@ -26,7 +27,7 @@ use crate::endpoint::backend::CoordinatorBackend;
 use crate::membership::certificate::{certify, trust_again};
 use crate::membership::epoch;
 use crate::membership::unknown_node;
-use crate::nodes::connected::{Connected, Hello};
+use crate::nodes::connected::Connected;
 use crate::nodes::fetch_orders;
 use crate::nodes::rented::private_copies;
 use crate::nodes::sessions::refusal;
@@ -122,8 +123,12 @@ async fn exchange_messages(
     unknown_node::check(replica, id, session.peer().standing).await?;
     let key = session.peer().key;
     let mut state = replica.state();
+    if let Some(slept_ms) = hello.slept_ms {
+        tracing::info!(node = %id, name = hello.name, seconds = slept_ms / 1000, "node woke");
+    }
     let connected = Arc::new(Connected::new(session.clone(), hello));
     let _guard = backend.sessions.register(id, connected.clone())?;
+    on_store_changed(backend, id, &connected);
     let version = env!("CARGO_PKG_VERSION").to_owned();
     send.send(&CoordinatorMessage::Welcome { version }).await?;
     let mut requests = JoinSet::new();
@@ -171,7 +176,7 @@ async fn exchange_messages(
             },
             // Without a majority, a node is served for no longer than its certificate is valid.
             _ = checks.tick() => {
-                sent.repeat_shedding();
+                sent.repeat();
                 let is_fresh = renewed.is_some_and(|at| at.elapsed() < CERTIFICATE_LIFE);
                 if !is_fresh && !authority.vouches_for(&session) {
                     return Err(LinkError::Refused("its certificate has expired".into()));
@@ -209,97 +214,69 @@ fn unsent(
     backend: &CoordinatorBackend,
     peers: &Peers,
 ) -> Vec<CoordinatorMessage> {
-    let number = backend.replica.number();
-    let is_member = !state.has_removed_coordinator(number);
-    let needs_keys = is_member && backend.access().is_required();
-    // First, so that a rented node's endpoint closes before it learns the catalogue.
-    let mut updates = Vec::from_iter(sent.keys_required(state, id, needs_keys));
-    let report = connected.snapshot().report.clone().filter(|_| is_member);
-    if let Some(report) = &report {
-        sent.recall_to_plan(state, report.reached_generation);
+    sent.follow_epoch(state);
+    // First, because the facts say which of the orders wait.
+    let orders = fetch_orders::unsent(state, id, connected, &backend.sessions);
+    // Before the instructions, so that a rented node's endpoint closes before it learns the catalogue.
+    let facts = facts::for_node(state, id, sent, backend, peers);
+    let mut updates = Vec::from_iter(sent.facts(facts));
+
+    // The other coordinators know better than a removed one.
+    if !state.has_removed_coordinator(backend.replica.number()) {
+        let snapshot = connected.snapshot();
+        if let Some(report) = &snapshot.report {
+            sent.recall_to_plan(state, report.reached_generation);
+        }
+        if let Some(position) = snapshot.facts.keys_position {
+            sent.repeat_ignored_keys(state, position);
+        }
+        let chip = snapshot.report.as_ref().map_or(&connected.chip, |report| &report.machine.chip);
+        updates.extend(sent.updates(state, id, chip, pomona_clocks::wall_s()));
     }
-    if let Some(position) = connected.snapshot().facts.keys_position {
-        sent.repeat_ignored_keys(state, position);
-    }
-    updates.extend(sent.updates(state, id, number));
-    updates.extend(report.and_then(|report| sent.comfort(state, id, &report.machine.chip)));
-    updates.extend(sent.contexts(state, id, &backend.sessions));
-    updates.extend(sent.length_refusals(state, id, backend.length_refusals()));
-    updates.extend(fetch_orders::unsent(state, id, connected, &backend.sessions));
-    // After the orders, because the facts say which of them wait.
-    updates.extend(sent.facts(state, id, backend, peers));
+    // After the catalogue, since a node ends the copies of models that it does not list.
+    updates.extend(orders);
     updates
 }
 
 fn on_message(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, message: NodeMessage) {
-    let sessions = &backend.sessions;
     match message {
-        NodeMessage::Hello { models, .. } | NodeMessage::Store { models } => {
-            connected.set_stored(models);
-            sessions.update_offer();
-            sessions.changed.notify_one();
+        NodeMessage::Store(store) => {
+            connected.snapshot_mut().set_store(*store);
+            on_store_changed(backend, id, connected);
         }
-        NodeMessage::Versions(model, versions) => {
-            connected.snapshot_mut().set_versions(model, *versions);
-            sessions.changed.notify_one();
-        }
-        // Handled in `exchange_messages`.
-        NodeMessage::Renew { .. } | NodeMessage::Evicted => {}
-        NodeMessage::Woke { slept_ms } => {
-            tracing::info!(node = %id, name = connected.name, seconds = slept_ms / 1000, "node woke");
-            connected.snapshot_mut().slept_ms = Some(slept_ms);
-        }
-        NodeMessage::Serves { port } => {
-            connected.snapshot_mut().weights_port = (port > 0).then_some(port);
-            sessions.changed.notify_one();
-        }
-        NodeMessage::Room { free_bytes } => {
-            connected.snapshot_mut().disk_free = Some(free_bytes);
-            sessions.changed.notify_one();
-        }
-        NodeMessage::GateCounters(gate_counters) => {
-            connected.snapshot_mut().set_gate_counters(*gate_counters)
-        }
-        NodeMessage::Capacity(capacity) => {
-            let has_other_contexts = connected.snapshot_mut().set_capacity(*capacity);
-            if has_other_contexts {
-                sessions.update_offer();
-            }
-        }
-        NodeMessage::EngineProtocol(_) => {}
-        NodeMessage::Declines(declines) => {
-            let audience = Audience::of(id, declines);
-            let before = std::mem::replace(&mut connected.snapshot_mut().audience, audience);
-            if before != audience {
-                sessions.update_offer();
-            }
-        }
-        NodeMessage::Speeds(speeds) => connected.snapshot_mut().speeds = Some(speeds),
-        NodeMessage::ModelSpeeds(speeds) => connected.snapshot_mut().set_model_speeds(speeds),
-        NodeMessage::Facts(facts) => {
-            connected.set_facts(*facts);
-            let facts = connected.snapshot().facts.clone();
-            remember_marks(&backend.replica.known(), sessions, id, &facts);
-        }
-        NodeMessage::Progress(progress) => connected.snapshot_mut().set_progress(progress),
-        NodeMessage::KillCauses(causes) => connected.snapshot_mut().set_kill_causes(causes),
-        NodeMessage::Configured(knobs) => connected.snapshot_mut().configured = Some(*knobs),
+        NodeMessage::Report(report) => on_report(backend, id, connected, *report),
         NodeMessage::Spent(batch) => connected.snapshot_mut().set_spent(batch),
-        NodeMessage::LengthRefusals(refusals) => backend.learn_length_refusals(refusals, id),
-        NodeMessage::Report(mut report) => {
-            sessions.collector.ingest(id, &mut report);
-            let has_news = connected.set_report(*report);
-            if has_news {
-                sessions.update_offer();
-                sessions.changed.notify_one();
-            }
+        // Handled in `accept_hello` and `exchange_messages`.
+        NodeMessage::Hello(_) | NodeMessage::AskQuorum | NodeMessage::Renew { .. } | NodeMessage::Evicted => {
         }
+    }
+}
+
+fn on_store_changed(backend: &CoordinatorBackend, id: NodeId, connected: &Connected) {
+    remember_marks(&backend.replica.known(), &backend.sessions, id, &connected.snapshot().store);
+    backend.sessions.on_store_changed();
+}
+
+fn on_report(backend: &CoordinatorBackend, id: NodeId, connected: &Connected, mut report: Report) {
+    let sessions = &backend.sessions;
+    // Also here: the node may have become one of the team since its listing.
+    remember_marks(&backend.replica.known(), sessions, id, &connected.snapshot().store);
+    if !report.length_refusals.0.is_empty() {
+        backend.learn_length_refusals(std::mem::take(&mut report.length_refusals), id);
+    }
+
+    if connected.snapshot().is_new(&report.readings) {
+        sessions.collector.ingest(id, &mut report.readings);
+    }
+    if connected.set_report(id, report) {
+        sessions.update_offer();
+        sessions.changed.notify_one();
     }
 }
 
 /// Accepts a node's control stream and its hello.
 ///
-/// A node that knows this coordinator as removed first asks for its quorum, with facts on a stream of their own.
+/// A node that knows this coordinator as removed first asks for its quorum, on a stream of their own.
 async fn accept_hello(
     session: &Session,
     replica: &Replica,
@@ -307,7 +284,7 @@ async fn accept_hello(
 ) -> Result<(Hello, FrameSender, FrameReceiver), LinkError> {
     let (mut send, mut receive) = session.accept().await?;
     let mut first = receive.expect(HELLO_TIMEOUT).await?;
-    if matches!(first, NodeMessage::Facts(_)) {
+    if first == NodeMessage::AskQuorum {
         let removed = RemovedCoordinators { epoch: replica.known().epoch, ..RemovedCoordinators::default() };
         let facts =
             CoordinatorFacts { removed, quorum: peers.quorum(replica), ..CoordinatorFacts::default() };
@@ -318,10 +295,7 @@ async fn accept_hello(
     }
 
     match first {
-        NodeMessage::Hello { name, version, instance, models } => {
-            let hello = Hello { name, version, instance, models };
-            Ok((hello, send, receive))
-        }
+        NodeMessage::Hello(hello) => Ok((*hello, send, receive)),
         _ => Err(LinkError::Closed("no hello".into())),
     }
 }

@@ -248,7 +248,7 @@ impl Dispatcher {
                     lacks_room_to_wake: reported.facts.without_room_to_wake.contains(model),
                     in_flight: connected.in_flight(),
                     just_ended: connected.just_ended(),
-                    surplus_answers: reported.surplus_answers(request.class).unwrap_or(0),
+                    surplus_answers: reported.surplus_answers(request.class),
                     has_had_people: reported.has_had_people(),
                     context: reported.admitted_context(model),
                     speed: reported.model_speeds.get(model).copied(),
@@ -319,10 +319,6 @@ impl Dispatcher {
         node: NodeId,
     ) -> Option<Result<GrantedStream, Failure>> {
         let (connected, class) = (self.sessions.get(node)?, search.request.class);
-        if search.request.is_surplus() && connected.snapshot().surplus_answers(class).is_none() {
-            let detail = "the node takes four answers of a list at a time".to_owned();
-            return Some(Err(Failure::Overloaded { detail, retry_after_s: 1 }));
-        }
         let mut sent = self.request_for(search, hashes, node);
         let stages = self.offer_stages(search, node, &mut sent);
         // Counted before the node is asked, so that simultaneous requests spread.

@@ -17,4 +17,5 @@ pub(crate) mod sessions;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod unpublished;
+mod version_settings;
 mod wanted_copies;

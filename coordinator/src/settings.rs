@@ -1,7 +1,5 @@
-//! The versioned settings that the cluster agrees on: where the state keeps each, the command that changes it, and the
-//! message that brings it to nodes.
+//! The versioned settings that the cluster agrees on: where the state keeps each, and the command that changes it.
 
-use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{Aliases, Fallbacks, KnobSet, SamplingOverrides, SloSet, Truncation, Versioned};
 use pomona_decide::{ClusterState, Command, Revision, Sets};
 
@@ -9,11 +7,10 @@ pub(crate) trait Setting: Versioned + Default {
     fn sets(state: &ClusterState) -> &Sets<Self>;
     fn with_version(self, version: u64) -> Self;
     fn command(revision: Revision<Self>) -> Command;
-    fn into_message(self) -> CoordinatorMessage;
 }
 
 macro_rules! settings {
-    ($($setting:ty: $field:ident, $command:ident, $message:ident;)*) => {
+    ($($setting:ty: $field:ident, $command:ident;)*) => {
         $(impl Setting for $setting {
             fn sets(state: &ClusterState) -> &Sets<Self> {
                 &state.$field
@@ -27,26 +24,16 @@ macro_rules! settings {
             fn command(revision: Revision<Self>) -> Command {
                 Command::$command(revision)
             }
-
-            fn into_message(self) -> CoordinatorMessage {
-                CoordinatorMessage::$message(Box::new(self))
-            }
         })*
-
-        /// Names of the settings that have a version in force.
-        pub(crate) fn agreed_names(state: &ClusterState) -> impl Iterator<Item = String> {
-            let names = [$(state.$field.current().map(|_| <$setting>::NAME)),*];
-            names.into_iter().flatten().map(str::to_owned)
-        }
     };
 }
 
-// Type: field of the state, variant of `Command`, variant of `CoordinatorMessage`.
+// Type: field of the state, variant of `Command`.
 settings! {
-    KnobSet: knobs, SetKnobs, Knobs;
-    Fallbacks: fallbacks, SetFallbacks, Fallbacks;
-    SloSet: slos, SetSlos, Slos;
-    Aliases: aliases, SetAliases, Aliases;
-    SamplingOverrides: sampling, SetSampling, Sampling;
-    Truncation: truncation, SetTruncation, Truncation;
+    KnobSet: knobs, SetKnobs;
+    Fallbacks: fallbacks, SetFallbacks;
+    SloSet: slos, SetSlos;
+    Aliases: aliases, SetAliases;
+    SamplingOverrides: sampling, SetSampling;
+    Truncation: truncation, SetTruncation;
 }

@@ -11,7 +11,8 @@ use pomona_raft::{Replica, ReplicaConfig};
 
 use crate::coordinators::peers::Peers;
 use crate::coordinators::removal::OwnRemoval;
-use crate::nodes::connected::{Connected, Hello};
+use crate::nodes::connected::Connected;
+use pomona_common::protocol::control::Hello;
 
 fn loopback() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
@@ -47,7 +48,7 @@ impl Port {
 
     pub(crate) async fn control(&self, node: NodeId) -> (Session, Arc<Connected>) {
         let (own, accepted) = self.connect(Role::Node(node), Purpose::Control).await;
-        let hello = Hello { name: node.short(), version: String::new(), instance: 1, models: Vec::new() };
+        let hello = Hello { name: node.short(), instance: 1, ..Hello::default() };
         (own, Arc::new(Connected::new(accepted, hello)))
     }
 

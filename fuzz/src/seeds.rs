@@ -2,6 +2,7 @@
 //! pomona-fuzz` writes those that are missing.
 
 mod batch_commands;
+mod control;
 mod frames;
 mod stops;
 mod upkeep;
@@ -315,7 +316,6 @@ fn text_request() -> TextRequest {
         frequency_penalty: 0.0,
         seed: Some(7),
         body: None,
-        needs_body: false,
     }
 }
 

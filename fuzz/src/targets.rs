@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use pomona_common::Failure;
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::GenerationEvent;
@@ -11,7 +10,6 @@ use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
-use pomona_common::vision::VisionSpec;
 use pomona_decide::{ClusterState, Command, Proposal, apply_proposal};
 use pomona_link::JoinToken;
 use pomona_report::prices::{Item, PriceList};
@@ -28,7 +26,7 @@ pub(crate) fn frame(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else {
         return;
     };
-    match kind % 17 {
+    match kind % 15 {
         0 => read::<NodeMessage>(bytes),
         1 => read::<CoordinatorMessage>(bytes),
         2 => read::<StreamRequest>(bytes),
@@ -42,9 +40,7 @@ pub(crate) fn frame(data: &[u8]) {
         10 => read::<Manifest>(bytes),
         11 => read::<RenewRequest>(bytes),
         12 => read::<RenewAnswer>(bytes),
-        13 => read::<pomona_common::SamplingDefaults>(bytes),
-        14 => read::<pomona_common::protocol::admin::AdminFrame>(bytes),
-        15 => read::<Result<Option<VisionSpec>, Failure>>(bytes),
+        13 => read::<pomona_common::protocol::admin::AdminFrame>(bytes),
         _ => read::<pomona_common::protocol::hub_origin::HubOrigin>(bytes),
     }
 }

@@ -5,7 +5,7 @@ mod sharing;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use pomona_api::{Access, IngressStats, UsageLog};
+use pomona_api::{Access, IngressStats, TextCache, UsageLog};
 use pomona_clocks::SleepWatch;
 use pomona_cluster_config::{Config, EngineKind};
 use pomona_common::machine::awake::Duties;
@@ -25,7 +25,7 @@ use crate::cluster::keys::Keys;
 use crate::cluster::neighbours::Neighbours;
 use crate::cluster::removals::Removals;
 use crate::endpoint::admin_proxy;
-use crate::endpoint::backend::{ModelCaches, NodeBackend};
+use crate::endpoint::backend::NodeBackend;
 use crate::endpoint::batch_proxy::BatchProxy;
 use crate::endpoint::ingress::{Ingress, IngressParts};
 use crate::kv::disk_cache::Keeper;
@@ -241,7 +241,7 @@ impl Services {
             ingress_stats: self.ingress_stats.clone(),
             access: self.keys.access().clone(),
             usage,
-            caches: ModelCaches::default(),
+            texts: TextCache::default(),
         }
     }
 
@@ -267,11 +267,11 @@ impl Services {
             return Ok(None);
         };
         let (folder, cluster) = (&self.state.folder, credentials.cluster());
-        let mut saved = SavedInstructions::open(folder, cluster).map_err(state_error(folder))?;
+        let saved = SavedInstructions::open(folder, cluster).map_err(state_error(folder))?;
         saved.resume(&self.instructed, &self.supervisor).await;
         let own = (self.state.id, sharing.port);
         let discovery = discover(config, cluster, own, &self.coordinators, &sharing.neighbours);
-        self.spawn_member_tasks(config, saved.clone(), tasks, stop);
+        self.spawn_member_tasks(config, saved, tasks, stop);
         let member = (self.state.id, credentials.clone());
         dial_back::start(config, member, self.coordinators.clone(), tasks, stop.clone())?;
         let (coordinators, neighbours) = (self.coordinators.clone(), sharing.neighbours);
@@ -310,7 +310,7 @@ impl Services {
             lease: self.lease,
             vault: self.state.vault,
             instructed: self.instructed,
-            saved,
+            following: tokio::sync::Mutex::default(),
             keys: self.keys,
             dialler: Dialler::default(),
             revocation: self.revocation,
@@ -351,7 +351,7 @@ impl Services {
         };
         let keys = self.keys.clone();
         let is_rented = move || keys.role() == Some(MachineRole::Rented);
-        tasks.spawn(saved.run(self.instructed.watch(), is_rented, self.stop_writers.clone()));
+        tasks.spawn(saved.run(self.instructed.received(), is_rented, self.stop_writers.clone()));
         tasks.spawn(self.keys.clone().run(self.stop_writers.clone()));
         let lease = self.lease.clone();
         tasks.spawn(lease.run(self.supervisor.clone(), self.stop_writers.clone(), stop.clone()));

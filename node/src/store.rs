@@ -25,7 +25,9 @@ use pomona_common::id::NEXT_VERSION_SUFFIX;
 use pomona_common::model_versions::{ModelVersion, ModelVersions};
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::folder_problem::FolderProblem;
+use pomona_common::protocol::store_listing::StoreListing;
 use pomona_common::protocol::weights::Manifest;
+use pomona_common::version_settings::VersionSettings;
 use pomona_common::{ModelName, ModelRecord, durable};
 use pomona_link::Peer;
 use pomona_store::manifest::manifest_of;
@@ -41,8 +43,8 @@ pub use self::next_version::{is_being_promoted, next_folder};
 use self::readability::Unreadable;
 pub use self::record::recorded;
 use self::record::{MANIFEST, Records, write_manifest};
+use self::settings::SettingsByVersion;
 pub use self::settings::fingerprint;
-use self::settings::{SettingsByVersion, VersionSettings};
 use self::space::Space;
 
 /// How often the directory is looked at: a pull by another process appears within this time.
@@ -214,16 +216,6 @@ impl Store {
         let _ = tokio::time::timeout(RESCAN_INTERVAL, self.versions().wait_for(is_listed)).await;
     }
 
-    /// The models with a record of the hub's commit.
-    pub(crate) fn hub_models(&self) -> BTreeSet<ModelName> {
-        self.origins.lock().hub_models.clone()
-    }
-
-    /// See [`NodeFacts::bases`](pomona_common::protocol::node_facts::NodeFacts::bases).
-    pub(crate) fn bases(&self) -> BTreeMap<String, String> {
-        self.origins.lock().bases.clone()
-    }
-
     pub(crate) fn folder_problem(&self) -> Option<FolderProblem> {
         self.folder_problem.lock().clone()
     }
@@ -324,23 +316,29 @@ impl Store {
 
     /// The settings of exactly this version; `None` unless the store lists it, or did so lately.
     pub(crate) fn settings(&self, record: &ModelRecord) -> Option<VersionSettings> {
-        self.settings.get(record)
+        Some(self.settings.get(record)?.settings)
     }
 
     pub(crate) fn fingerprint(&self, record: &ModelRecord) -> Option<String> {
-        self.settings(record)?.fingerprint
+        self.settings.get(record)?.fingerprint
     }
 
-    /// The fingerprints of the versions that serve.
-    pub(crate) fn fingerprints(&self) -> BTreeMap<ModelName, String> {
-        let stored = self.models().borrow().clone();
-        stored.iter().filter_map(|record| Some((record.name.clone(), self.fingerprint(record)?))).collect()
-    }
-
-    /// The settings of the version that the store lists under a name.
-    pub(crate) fn listed_settings(&self, model: &ModelName) -> Option<VersionSettings> {
-        let listed = self.versions.borrow().clone();
-        self.settings.by_name(&listed, model)
+    /// What coordinators learn of the store.
+    pub(crate) fn listing(&self) -> StoreListing {
+        // First: a scan publishes the versions after their settings, marks and the folder's problem.
+        let versions = Versions::clone(&self.versions.borrow());
+        let fingerprint = |record: ModelRecord| Some((record.name.clone(), self.fingerprint(&record)?));
+        let origins = self.origins.lock();
+        StoreListing {
+            settings: self.settings.by_name(&versions),
+            fingerprints: current_records(&versions).into_iter().filter_map(fingerprint).collect(),
+            versions,
+            hub_models: origins.hub_models.clone(),
+            unpublished: self.unpublished.own(),
+            bases: origins.bases.clone(),
+            unreadable: self.unreadable(),
+            folder_problem: self.folder_problem(),
+        }
     }
 }
 

@@ -65,7 +65,6 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
 use crate::kv::sockets::KvSockets;
 use crate::store::Store;
@@ -73,6 +72,7 @@ use actor::{Actor, Shared};
 use kills::Kills;
 use last_run::{LastRun, Left};
 use machine_now::MachineNow;
+use pomona_common::protocol::instructions::Instructions;
 use prompts::Prompts;
 
 pub use last_run::engine_pid;

@@ -15,12 +15,12 @@ mod lan_discovery;
 mod leader_kills;
 mod mdns_flood;
 mod memory;
-mod mixed;
 mod node_loss;
 mod nodes_apart;
 mod offload;
 mod paths;
 mod restore;
+mod rolling_restart;
 mod rough_links;
 mod served_memory;
 mod slowed;
@@ -72,7 +72,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("entry", entry::run),
     ("restore", restore::run),
     ("crowd", crowd::run),
-    ("rolling_restart", update::rolling_restart),
+    ("rolling_restart", rolling_restart::run),
 ];
 
 const NAMESPACES: &str = "needs network namespaces";

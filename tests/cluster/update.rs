@@ -1,25 +1,26 @@
-//! A cluster of the last release is updated machine by machine, with that release's own `pomona update`, while clients
-//! ask: no answer is lost, keys can be made after each step, and what people stored is there.
+//! Clusters of the last release are updated in the manual's order, while editors and the team ask. The nodes of that
+//! release are refused meanwhile. No editor loses an answer, and no model, job, key or usage record is lost.
+
+mod clients;
 
 use std::env::consts::{ARCH, OS};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::sync::RwLock;
+use std::sync::atomic::AtomicBool;
 
-use pomona_tests::batches::{Client, create_key, input};
-use pomona_tests::{
-    MODEL, Machine, StopOnDrop, Streamed, eventually, greedy, installed, programs, root, try_stream,
-};
+use pomona_tests::batches::{Client, assert_billed_once, create_key, has_ended, input};
+use pomona_tests::ssh_host::SshHost;
+use pomona_tests::{MODEL, Machine, StopOnDrop, eventually, greedy, installed, programs, root};
 use serde_json::{Value, json};
 
 use crate::Scale;
-use crate::former::{SOON, found, holders, is_whole, join};
+use crate::former::{SOON, holders, is_whole, status};
+use crate::rolling_restart::{ENGINE, makes_keys};
 
-const CLIENTS: usize = 6;
-const TOKENS: u64 = 200;
-const ENGINE: &str = "echo:10";
+/// Only the rack's Mac stores this model, so nobody serves it while that Mac is refused.
+const RACKS_MODEL: &str = "racks";
+const JOB_LINES: usize = 400;
 /// Packs the `pomona` of the folder $1 as the archive $0. The echo engine needs no `pomona-engine`.
 const PACK: &str = r#"mkdir -p pomona/bin pomona/libexec/pomona pomona/share && : >pomona/share/empty &&
     cd pomona/libexec/pomona && cp "$1/pomona" . &&
@@ -27,35 +28,23 @@ const PACK: &str = r#"mkdir -p pomona/bin pomona/libexec/pomona pomona/share && 
     ln -s ../libexec/pomona/pomona pomona/bin && tar -cf - pomona | gzip -1 >"$0" &&
     { sha256sum "$0" || shasum -a 256 "$0"; } >"$0.sha256""#;
 
-/// From the released program that `cargo xtask test update` has built.
-pub(crate) fn run(_: Scale) -> Value {
-    let released = installed("POMONA_TEST_RELEASED");
-    let [old, new] = [&released, &programs()].map(|programs| pack(programs));
-    let install = |machine: &mut Machine| {
-        let mut script = Command::new("sh");
-        script
-            .arg(root().join("install.sh"))
-            .arg("--from")
-            .arg(old.path())
-            .arg("--prefix")
-            .arg(machine.path("usr"));
-        assert!(script.status().expect("sh").success());
-        machine.install(machine.path("usr/bin"));
-    };
-    let update = |machine: &mut Machine| {
-        let package = new.path().to_str().expect("a path");
-        let (ok, out, errors) = machine.pomona(&["update", package, "--yes"]);
-        assert!(ok, "{out}{errors}");
-    };
-
-    let mut figures = one_after_the_other(&install, &update);
-    figures["mixed_answers"] = crate::mixed::ask_both_ways(&released).into();
-    figures
+struct Packages {
+    old: tempfile::TempDir,
+    new: tempfile::TempDir,
 }
 
-/// The same without another version: every machine restarts in turn.
-pub(crate) fn rolling_restart(_: Scale) -> Value {
-    one_after_the_other(&|_| {}, &Machine::stop)
+struct Team {
+    /// Each runs a node too.
+    coordinators: Vec<Machine>,
+    rack: Machine,
+    laptop: Machine,
+    rented: SshHost,
+}
+
+/// From the released program that `cargo xtask test update` has built.
+pub(crate) fn run(_: Scale) -> Value {
+    let packages = Packages { old: pack(&installed("POMONA_TEST_RELEASED")), new: pack(&programs()) };
+    json!({ "one_coordinator": update(1, &packages), "three_coordinators": update(3, &packages) })
 }
 
 fn pack(programs: &Path) -> tempfile::TempDir {
@@ -66,160 +55,218 @@ fn pack(programs: &Path) -> tempfile::TempDir {
     folder
 }
 
-/// `install` prepares each machine, and `update` leaves it stopped with today's programs.
-fn one_after_the_other(install: &dyn Fn(&mut Machine), update: &dyn Fn(&mut Machine)) -> Value {
-    let (mut coordinators, mut nodes) = start_cluster(install);
-    let update = |machine: &mut Machine, start: fn(&mut Machine)| {
-        let began = Instant::now();
-        update(machine);
-        start(machine);
-        began.elapsed().as_secs_f64()
-    };
-    let key = coordinators[0].json(&["key", "create", "kept"]);
-    assert!(coordinators[0].pomona(&["knobs", "set", "batch.window_ms=60"]).0);
+fn update(count: usize, packages: &Packages) -> Value {
+    let mut team = Team::start(count, packages);
+    if count == 1 {
+        goes_back_if_too_early(&mut team, packages);
+    }
+    let first = &team.coordinators[0];
+    let [teams_key, early_key, late_key] = ["team", "early", "late"].map(|name| create_key(first, name, &[]));
+    assert!(first.pomona(&["knobs", "set", "batch.window_ms=60"]).0);
+    let (teams_port, laptops_port) = (first.coordinator, team.laptop.node);
+    let [early, late] = [&early_key, &late_key].map(|key| Client { port: teams_port, key });
+    let job = input((0..JOB_LINES).map(|line| racks_request(&format!("Line {line}"))));
+    early.wait_ready();
+    let early_job = early.submit(&job);
 
-    let entry = nodes[0].node;
-    let (stop, answers) = (AtomicBool::new(false), Mutex::new(Vec::new()));
-    let mut pauses = Vec::new();
-    std::thread::scope(|scope| {
-        let _stops = StopOnDrop(&stop);
-        for client in 0..CLIENTS {
-            let (stop, answers) = (&stop, &answers);
-            scope.spawn(move || {
-                while !stop.load(Ordering::Relaxed) {
-                    let answer = ask(entry, client);
-                    answers.lock().unwrap().push((client, answer));
-                }
-            });
-        }
-        for nth in 0..3 {
-            pauses.push(update(&mut coordinators[nth], |machine| machine.start_coordinator()));
-            for machine in &coordinators {
-                eventually("the coordinators are whole", SOON, || is_whole(machine, 3));
-            }
-            makes_keys(&coordinators, pauses.len());
-        }
-        eventually("the rack is at work", SOON, || rack_works(&coordinators[0]));
-        for node in &mut nodes[1..] {
-            pauses.push(update(node, |machine| machine.start_node(ENGINE)));
-            eventually("it is back", SOON, || holders(&coordinators[0], MODEL) == 3);
-            makes_keys(&coordinators, pauses.len());
-        }
-    });
-    let (_, shown, _) = coordinators[0].pomona(&["nodes"]);
-    // `nodes` tells programs apart only by their version numbers, which are equal in a rolling restart.
-    let has_other_number = version_of(&nodes[0]) != version_of(&coordinators[0]);
-    assert_eq!(shown.contains("runs another version"), has_other_number, "{shown}");
-    // None has to move if all end while their machines drain.
-    let moved = nodes[0].log().matches("request continues on another target").count();
-    // The last machine has clients of its own: it is updated while they rest.
-    pauses.push(update(&mut nodes[0], |machine| machine.start_node(ENGINE)));
-    eventually("it answers", SOON, || ask(entry, 0).is_ok());
-
-    let answers = answers.into_inner().unwrap();
-    assert_complete_and_repeatable(&answers);
-    eventually("nobody is behind", SOON, || {
-        !coordinators[0].pomona(&["nodes"]).1.contains("another version")
-    });
-    keeps_what_was_stored(&coordinators, &key);
-    runs_a_batch(&nodes[0], &key);
-    stops_until_a_request(&coordinators[0], entry);
-    let silence = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let silence = silence.map(|answer| answer.longest_silence.as_secs_f64());
-    json!({
-        "machines": pauses.len(), "answers": answers.len(), "moved": moved, "lost": 0,
-        "longest_silence_s": silence.fold(0.0, f64::max), "longest_stop_s": pauses.into_iter().fold(0.0, f64::max),
-    })
-}
-
-fn version_of(machine: &Machine) -> String {
-    let (ok, version, errors) = machine.pomona(&["--version"]);
-    assert!(ok, "{errors}");
-    version
-}
-
-/// Each coordinator makes a key, whichever version it and the leader run, and none sees a difference in their states.
-fn makes_keys(coordinators: &[Machine], step: usize) {
-    for (nth, machine) in coordinators.iter().enumerate() {
-        let name = format!("step-{step}-at-{nth}");
-        create_key(machine, &name, &[]);
-        eventually("all have the key", SOON, || {
-            coordinators.iter().all(|other| other.keys().contains(&name))
+    // An editor rests while its own Mac is updated: the coordinators' Macs in turn, and the laptop last.
+    let ports: Vec<u16> = team.coordinators.iter().map(|mac| mac.node).chain([laptops_port]).collect();
+    let rests: Vec<RwLock<()>> = ports.iter().map(|_| RwLock::default()).collect();
+    let stop = AtomicBool::new(false);
+    let (late_job, editors, asked) = std::thread::scope(|scope| {
+        let stops = StopOnDrop(&stop);
+        let (stop, teams_key) = (&stop, &teams_key);
+        let macs = ports.iter().zip(&rests);
+        let editors: Vec<_> =
+            macs.map(|(&port, rest)| scope.spawn(move || clients::edit(port, rest, stop))).collect();
+        let asking = [greedy("Hi", 20), racks_request("Hi")].map(|body| {
+            scope.spawn(move || clients::ask_team(Client { port: teams_port, key: teams_key }, &body, stop))
         });
-        let listed = machine.json(&["status"])["coordinators"].take();
-        assert!(listed.as_array().expect("a list").iter().all(|one| one["differs_in"].is_null()), "{listed}");
+
+        for (nth, rest) in rests[..count].iter().enumerate() {
+            let _rests = rest.write().unwrap();
+            team.update_coordinator(nth, packages);
+        }
+        team.names_refused_macs();
+        let late_job = late.submit(&job);
+        team.update_rented(packages);
+        assert!(!has_ended(&late.batch(&late_job)), "a job waits for its model's Mac");
+        update_as_node_add_does(&mut team.rack, packages);
+        team.rack.start_node(ENGINE);
+        {
+            let _rests = rests[count].write().unwrap();
+            update_by_hand(&team.laptop, packages);
+            team.laptop.start_node(ENGINE);
+        }
+        team.is_whole();
+        eventually("the rack answers", SOON, || holders(&team.coordinators[0], RACKS_MODEL) == 1);
+        drop(stops);
+        let editors: usize = editors.into_iter().map(|editor| editor.join().unwrap()).sum();
+        (late_job, editors, asking.map(|client| client.join().unwrap()))
+    });
+
+    let first = &team.coordinators[0];
+    for (client, id, key) in [(early, early_job, "early"), (late, late_job, "late")] {
+        assert_billed_once(first, key, &client.complete_output(&id, JOB_LINES));
     }
-}
-
-fn stops_until_a_request(coordinator: &Machine, entry: u16) {
-    coordinator.json(&["stop", MODEL, "--all"]);
-    eventually("the model is unloaded", SOON, || holders(coordinator, MODEL) == 0);
-    let answer = ask(entry, 1).expect("an answer");
-    assert!(answer.done && answer.error.is_none(), "{:?}", answer.error);
-}
-
-fn runs_a_batch(node: &Machine, key: &Value) {
-    let client = Client { port: node.node, key: key["key"].as_str().expect("a key") };
-    client.wait_ready();
-    client.complete_output(&client.submit(&input([greedy("Hi", 2)])), 1);
-}
-
-fn rack_works(coordinator: &Machine) -> bool {
-    let status = coordinator.json(&["status"]);
-    status["nodes"].as_array().into_iter().flatten().any(|node| {
-        node["role"] == "rack" && node["report"]["engine"]["classes"]["batch"]["running"].as_u64() > Some(0)
-    })
-}
-
-fn start_cluster(install: &dyn Fn(&mut Machine)) -> ([Machine; 3], [Machine; 3]) {
-    let mut coordinators = [(); 3].map(|()| Machine::empty());
-    let mut nodes = [(); 3].map(|()| Machine::empty());
-    for machine in coordinators.iter_mut().chain(&mut nodes) {
-        install(machine);
+    let answered: u64 = asked.iter().map(|outcomes| outcomes.answered).sum();
+    eventually("the report has the team's answers", SOON, || {
+        let keys = first.json(&["report"])["keys"].take();
+        let mut rows = keys.as_array().into_iter().flatten();
+        rows.any(|row| row["name"] == "team" && row["requests"].as_u64() >= Some(answered))
+    });
+    for mac in &team.coordinators {
+        assert!(mac.pomona(&["knobs", "show"]).1.contains("60"));
     }
-    found(&mut coordinators, |first| vec!["--coordinator".into(), first.quic()]);
-    for (node, role) in nodes.iter_mut().zip(["laptop", "rack", "rack"]) {
-        node.pull_model();
-        join(&coordinators[0], node, role, Some(&coordinators[0].quic()));
-        node.start_node(ENGINE);
-    }
-    eventually("all have the model", SOON, || holders(&coordinators[0], MODEL) == 3);
-    (coordinators, nodes)
+    let [everywhere, on_the_rack] = asked.map(|outcomes| outcomes.figures());
+    json!({ "editors_answers": editors, "team": { "model_on_all_macs": everywhere, "model_on_a_refused_mac": on_the_rack } })
 }
 
-/// Asserts that every answer is complete, and equal to its client's first one.
-fn assert_complete_and_repeatable(answers: &[(usize, Result<Streamed, String>)]) {
-    for (client, answer) in answers {
-        let answer = answer.as_ref().unwrap_or_else(|why| panic!("client {client}: {why}"));
-        assert!(answer.done && answer.error.is_none(), "{:?}", answer.error);
-        assert_eq!(answer.usage["completion_tokens"], TOKENS);
-        let first = answers.iter().find(|(other, _)| other == client);
-        let first = first.and_then(|(_, first)| first.as_ref().ok());
-        assert_eq!(Some(&answer.text), first.map(|first| &first.text), "client {client}");
-    }
-}
-
-fn ask(entry: u16, client: usize) -> Result<Streamed, String> {
-    let mut body = greedy(&format!("Story {client}"), TOKENS as u32);
-    body["stream"] = true.into();
-    if client.is_multiple_of(2) {
-        // Batch work is answered in the rack.
-        body["service_tier"] = "flex".into();
-    }
+fn racks_request(prompt: &str) -> Value {
+    let mut body = greedy(prompt, 100);
+    body["model"] = RACKS_MODEL.into();
     body["ignore_eos"] = true.into();
-    body["stream_options"] = json!({ "include_usage": true });
-    try_stream(entry, &body)
+    body
 }
 
-fn keeps_what_was_stored(coordinators: &[Machine], key: &Value) {
-    for machine in coordinators {
-        let keys = machine.json(&["key", "list"]).to_string();
-        assert!(keys.contains("kept"), "{keys}");
-        let (_, knobs, _) = machine.pomona(&["knobs", "show"]);
-        assert!(knobs.contains("60"), "{knobs}");
+impl Team {
+    fn start(count: usize, packages: &Packages) -> Self {
+        let installed = || {
+            let mut mac = Machine::empty();
+            let mut script = Command::new("sh");
+            script.arg(root().join("install.sh")).arg("--from").arg(packages.old.path());
+            assert!(script.arg("--prefix").arg(mac.path("usr")).status().expect("sh").success());
+            mac.install(mac.path("usr/bin"));
+            mac.pull_model();
+            mac
+        };
+        let rented = SshHost::start();
+        let mut coordinators: Vec<Machine> = Vec::new();
+        for nth in 0..count {
+            let mut mac = installed();
+            mac.turn_off_copies_on_demand();
+            mac.set("PATH", rented.search_path());
+            if let Some(first) = coordinators.first() {
+                mac.join(first, &["coordinator", "add", "--name", &format!("coordinator-{nth}")]);
+            }
+            mac.start_up(ENGINE);
+            eventually("it knows a leader", SOON, || status(&mac)["raft"]["leader"].is_u64());
+            coordinators.push(mac);
+        }
+        let first = &coordinators[0];
+        let [rack, laptop] = ["rack", "laptop"].map(|role| {
+            let mut mac = installed();
+            if role == "rack" {
+                mac.pull_model_as(RACKS_MODEL);
+            }
+            mac.join(first, &["token", "create", "--role", role, "--name", role]);
+            mac.start_node(ENGINE);
+            mac
+        });
+        eventually("the rack has its model", SOON, || holders(first, RACKS_MODEL) == 1);
+        first.json(&["model", "place", MODEL, "--pool=laptop", "--pool=rack", "--pool=rented"]);
+        let rent = ["--role", "rented", "--lease-hours", "720", "--name", "rented"];
+        first.json(&[&["node", "add", "mini", "--package", path_of(&packages.old)][..], &rent].concat());
+        let team = Self { coordinators, rack, laptop, rented };
+        team.is_whole();
+        team
     }
-    let url = format!("http://127.0.0.1:{}/v1/models", coordinators[1].coordinator);
-    let authorization = format!("Bearer {}", key["key"].as_str().expect("a key"));
-    let answer = pomona_tests::agent().get(url).header("authorization", authorization).call();
-    assert_eq!(answer.expect("an answer").status(), 200);
+
+    /// Waits until every Mac is connected, and has the common model.
+    fn is_whole(&self) {
+        let (first, count) = (&self.coordinators[0], self.coordinators.len());
+        eventually("the coordinators are whole", SOON, || {
+            self.coordinators.iter().all(|mac| is_whole(mac, count))
+        });
+        eventually("all Macs are connected", SOON, || self.named_as("connected").len() == count + 3);
+        eventually("all Macs store the model", SOON, || {
+            let nodes = status(first)["nodes"].take();
+            nodes.as_array().into_iter().flatten().all(|node| node["stored"].to_string().contains(MODEL))
+        });
+    }
+
+    /// The names of the Macs that have this flag in the first coordinator's status.
+    fn named_as(&self, flag: &str) -> Vec<String> {
+        let nodes = status(&self.coordinators[0])["nodes"].take();
+        let flagged = nodes.as_array().into_iter().flatten().filter(|node| node[flag] == true);
+        let mut names: Vec<String> =
+            flagged.filter_map(|node| Some(node["name"].as_str()?.to_owned())).collect();
+        names.sort();
+        names
+    }
+
+    fn update_coordinator(&mut self, nth: usize, packages: &Packages) {
+        let count = self.coordinators.len();
+        let mac = &mut self.coordinators[nth];
+        if nth == 0 {
+            update_by_hand(mac, packages);
+        } else {
+            update_as_node_add_does(mac, packages);
+        }
+        mac.start_up(ENGINE);
+        eventually("the coordinators are whole", SOON, || {
+            self.coordinators.iter().all(|mac| is_whole(mac, count))
+        });
+        makes_keys(&self.coordinators, nth);
+    }
+
+    fn names_refused_macs(&self) {
+        eventually("the old Macs are refused", SOON, || {
+            self.named_as("refused") == ["laptop", "rack", "rented"]
+        });
+        let (_, shown, _) = self.coordinators[0].pomona(&["status"]);
+        assert!(shown.contains("too old") && shown.contains("pomona node add"), "{shown}");
+    }
+
+    fn update_rented(&self, packages: &Packages) {
+        let updated =
+            self.coordinators[0].json(&["node", "add", "mini", "--package", path_of(&packages.new)]);
+        assert_eq!(
+            (&updated["action"], &updated["name"]),
+            (&json!("updated"), &json!("rented")),
+            "{updated}"
+        );
+        assert!(
+            self.named_as("connected").contains(&"rented".to_owned()),
+            "{}",
+            self.rented.read("node.log")
+        );
+    }
+}
+
+fn path_of(package: &tempfile::TempDir) -> &str {
+    package.path().to_str().expect("a path")
+}
+
+/// Runs the released program's `update`.
+fn update_by_hand(mac: &Machine, packages: &Packages) {
+    let (ok, out, errors) = mac.pomona(&["update", path_of(&packages.new), "--yes"]);
+    assert!(ok, "{out}{errors}");
+}
+
+/// `node add` runs the new program's `update`, which leaves a Mac without a service stopped.
+fn update_as_node_add_does(mac: &mut Machine, packages: &Packages) {
+    let prefix: PathBuf = mac.path("usr");
+    mac.install(programs());
+    let (ok, out, errors) = mac.pomona(&[
+        "update",
+        path_of(&packages.new),
+        "--yes",
+        "--prefix",
+        prefix.to_str().expect("a path"),
+    ]);
+    assert!(ok, "{out}{errors}");
+    mac.install(prefix.join("bin"));
+}
+
+/// No coordinator takes the new node, so the update fails, and restores the old one.
+fn goes_back_if_too_early(team: &mut Team, packages: &Packages) {
+    let version = team.rack.pomona(&["--version"]).1;
+
+    let (ok, out, errors) = team.rack.pomona(&["update", path_of(&packages.new), "--yes"]);
+
+    assert!(!ok && errors.contains("the update failed"), "{out}{errors}");
+    assert_eq!(team.rack.pomona(&["--version"]).1, version);
+    team.rack.start_node(ENGINE);
+    eventually("the rack has its model", SOON, || holders(&team.coordinators[0], RACKS_MODEL) == 1);
 }

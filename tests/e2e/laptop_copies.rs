@@ -39,8 +39,16 @@ fn copies_wait_on_battery_and_follow_on_mains() {
     assert!(stores(&laptop, "wanted") && !stores(&laptop, "pinned"));
     assert_eq!(seen(&mini, "laptop")["report"]["failed"], json!([]));
 
+    let is_named = || {
+        [mini.pomona(&["status"]).1, laptop.pomona(&["why"]).1].map(|shown| {
+            let shown = Vec::from_iter(shown.split_whitespace()).join(" ");
+            shown.contains("laptop still answers with an old version of m") && shown.contains("pomona pull m")
+        })
+    };
+    eventually("`status` and `why` name the old version", SOON, || is_named() == [true; 2]);
     laptop.json(&["pull", "m"]);
     eventually("the owner's pull has brought the update", SOON, || version_at(laptop.node, "m") == Some(1));
+    eventually("neither names it", SOON, || is_named() == [false; 2]);
     pull(&mini, "m", 2);
     wait_for_reports(&mini, "laptop", 3);
     assert_eq!(version_at(laptop.node, "m"), Some(1), "the next update waits again");

@@ -1,91 +1,28 @@
-//! `pomona node add` against a real `sshd` on loopback, whose logins get a home folder, ports and a service manager
-//! of their own.
+//! `pomona node add` against a real `sshd`.
 
 mod denied;
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 
-use pomona_rig::sensors;
-use pomona_tests::lan::command_on;
+use pomona_tests::ssh_host::SshHost;
 use pomona_tests::{Cluster, MODEL, SOON, eventually, free_port, programs, send};
 use serde_json::{Value, json};
 
-const SSHD: &str = "/usr/sbin/sshd";
-const START_NODE: &str = r#"case $1 in restart|bootstrap) "$HOME/.local/bin/pomona" node >"$HOME/../node.log" 2>&1 </dev/null & ;; esac"#;
+struct Host(SshHost);
 
-/// The machine `mini` of the operator's SSH configuration.
-struct Host {
-    folder: tempfile::TempDir,
-    sshd: Child,
+impl std::ops::Deref for Host {
+    type Target = SshHost;
+
+    fn deref(&self) -> &SshHost {
+        &self.0
+    }
 }
 
 impl Host {
     fn start() -> Self {
-        Self::start_at(None, "127.0.0.1")
-    }
-
-    fn start_at(namespace: Option<&str>, address: &str) -> Self {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-        let root = folder.path().display().to_string();
-        for name in ["a home", "bin", "client"] {
-            fs::create_dir(folder.path().join(name)).unwrap();
-        }
-        for key in ["host_key", "key"] {
-            let mut keygen = Command::new("ssh-keygen");
-            keygen.args(["-q", "-t", "ed25519", "-N", "", "-f"]);
-            assert!(keygen.arg(folder.path().join(key)).status().unwrap().success());
-        }
-        let server = format!(
-            "ListenAddress {address}:{port}\nHostKey {root}/host_key\nAuthorizedKeysFile {root}/key.pub\n\
-             PidFile none\nStrictModes no\nPermitUserRC no\nPasswordAuthentication no\n\
-             KbdInteractiveAuthentication no\nLogLevel INFO\n\
-             SetEnv \"HOME={root}/a home\" PATH={root}/bin:/usr/bin:/bin:/usr/sbin:/sbin POMONA_ENGINE=echo \
-             POMONA_TEST_ROOT={root} POMONA_MDNS=false POMONA_NODE_HTTP=127.0.0.1:{} POMONA_NODE_QUIC=127.0.0.1:0 POMONA_PROBE_POWER=false \
-             \"POMONA_PROBE_SCRIPT={}\"\n",
-            free_port(),
-            sensors::calm_file().display()
-        );
-        let client = format!(
-            "Host mini\nHostName {address}\nPort {port}\nIdentityFile {root}/key\nIdentitiesOnly yes\n\
-             IdentityAgent none\nUserKnownHostsFile {root}/known_hosts\nStrictHostKeyChecking accept-new\n"
-        );
-        fs::write(folder.path().join("sshd_config"), server).unwrap();
-        fs::write(folder.path().join("ssh_config"), client).unwrap();
-        // As root, Debian's sshd needs the folder that its service would make.
-        let _ = fs::create_dir("/run/sshd");
-        let mut sshd = namespace.map_or_else(|| Command::new(SSHD), |namespace| command_on(namespace, SSHD));
-        sshd.args(["-D", "-f", &format!("{root}/sshd_config"), "-E", &format!("{root}/sshd.log")]);
-        let sshd = sshd.spawn().expect("sshd: install openssh-server");
-        let host = Self { folder, sshd };
-        host.script("client/ssh", &format!("exec /usr/bin/ssh -F {root}/ssh_config \"$@\""));
-        host.script("bin/sudo", "[ \"$1\" != -n ] || shift\nexec \"$@\"");
-        host.script("bin/install", "");
-        host.service_manager(START_NODE);
-        eventually("sshd listens", SOON, || host.read("sshd.log").contains("Server listening"));
-        host
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
-    }
-
-    fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap_or_default()
-    }
-
-    /// Another process writes it: a file that is open here would be busy for tests that start programs meanwhile.
-    fn script(&self, name: &str, body: &str) {
-        fs::write(self.path("draft"), format!("#!/bin/sh\n{body}\n")).unwrap();
-        let mut install = Command::new("install");
-        install.args(["-m", "755"]).args([self.path("draft"), self.path(name)]);
-        assert!(install.status().unwrap().success());
-    }
-
-    fn service_manager(&self, body: &str) {
-        self.script("bin/systemctl", body);
-        self.script("bin/launchctl", body);
+        Self(SshHost::start())
     }
 
     /// A small package whose program records its arguments, runs `first`, and then the real program.
@@ -99,15 +36,14 @@ impl Host {
         self.script("pomona/libexec/pomona/pomona-engine", "");
         let _ = std::os::unix::fs::symlink("../libexec/pomona/pomona", self.path("pomona/bin/pomona"));
         let mut tar = Command::new("tar");
-        tar.args(["-czf", "small.tar.gz", "pomona"]).current_dir(self.folder.path());
+        tar.args(["-czf", "small.tar.gz", "pomona"]).current_dir(self.path(""));
         assert!(tar.status().unwrap().success());
         self.path("small.tar.gz").display().to_string()
     }
 
     fn command(&self, cluster: &Cluster, options: &[&str]) -> Command {
         let mut command = cluster.command(&[&["node", "add", "mini"][..], options].concat());
-        let path = format!("{}:{}", self.path("client").display(), std::env::var("PATH").unwrap());
-        command.env("PATH", path).stdin(Stdio::null());
+        command.env("PATH", self.search_path()).stdin(Stdio::null());
         command
     }
 
@@ -137,22 +73,6 @@ impl Host {
         let error = self.add(cluster, options).unwrap_err();
         assert!(error.starts_with("error: ") && error.contains(advice), "{error}");
         self.assert_untouched(cluster);
-    }
-
-    fn stop_node(&self) {
-        let mut down = Command::new(programs().join("pomona"));
-        let _ = down.arg("down").env("POMONA_STATE", self.path("a home/.pomona")).output();
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        self.stop_node();
-        let _ = self.sshd.kill();
-        let _ = self.sshd.wait();
-        if std::thread::panicking() {
-            println!("{}\n{}", self.read("sshd.log"), self.read("node.log"));
-        }
     }
 }
 

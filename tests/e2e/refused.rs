@@ -8,8 +8,8 @@ use pomona_link::{Accepted, Authority, Endpoint, Purpose, Role};
 use pomona_tests::{Machine, SOON, StopOnDrop, eventually, greedy, post_to};
 
 const REMEDY: &str = "run the new `install.sh`";
-/// The versions of 0.6.0's nodes, and of 0.9.0's coordinators.
-const OLD_PROTOCOL: u16 = 29;
+/// The versions of 0.11.0's nodes, and of 0.9.0's coordinators.
+const OLD_PROTOCOL: u16 = 30;
 const OLD_STORED: u16 = 22;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -92,7 +92,7 @@ fn an_operator_sees_a_refused_laptop_until_its_update_and_no_laptop_that_is_away
         for command in ["status", "doctor"] {
             eventually(command, SOON, || printed(&office, command).contains("drawer is refused"));
             let text = printed(&office, command);
-            assert!(text.contains(REMEDY) && !text.contains("holiday is"), "{text}");
+            assert!(text.contains("pomona update PACKAGE") && !text.contains("holiday is"), "{text}");
         }
     });
 
@@ -135,7 +135,7 @@ fn a_mac_says_which_side_needs_the_update_and_answers_alone() {
     for (newest, remedy) in [(OLD_PROTOCOL, REMEDY), (u16::MAX, "run `pomona update PACKAGE` here")] {
         let refuse = async |endpoint: &Endpoint| {
             if let Ok(Accepted::Session(session)) = endpoint.accept().await.unwrap().finish().await {
-                session.close("pomona-control version 30 is too old (31 is the oldest supported): update pomona on the older machine");
+                session.close("pomona-control version 31 is too old (32 is the oldest supported): update pomona on the older machine");
             }
         };
         beside_stand_in(

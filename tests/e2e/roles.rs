@@ -5,9 +5,9 @@ use std::assert_matches;
 use std::time::Duration;
 
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::control::{CoordinatorMessage, Hello, NodeMessage};
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{GenerationEvent, NodeId, Request};
+use pomona_common::{GenerationEvent, Request};
 use pomona_link::{Endpoint, FrameReceiver, FrameSender, Membership, Purpose, Session, any_port_toward};
 use pomona_tests::{Machine, SOON};
 use pomona_wire::Message;
@@ -64,21 +64,20 @@ impl OpenSession {
 }
 
 fn hello() -> NodeMessage {
-    NodeMessage::Hello { name: "impostor".into(), version: "0".into(), instance: 1, models: Vec::new() }
+    NodeMessage::Hello(Box::new(Hello {
+        name: "impostor".into(),
+        slept_ms: Some(u64::MAX),
+        ..Hello::default()
+    }))
 }
 
 /// Every message of a node but the hello, with whether a session that stands survives it.
 fn of_nodes(own_key: &[u8]) -> Vec<(NodeMessage, bool)> {
     vec![
         (hello(), true),
-        (NodeMessage::Store { models: Vec::new() }, true),
+        (NodeMessage::Store(Box::default()), true),
         (NodeMessage::Report(Box::default()), true),
-        (NodeMessage::Capacity(Box::default()), true),
-        (NodeMessage::LengthRefusals(Default::default()), true),
-        (NodeMessage::ModelSpeeds(Default::default()), true),
-        (NodeMessage::Facts(Box::default()), true),
-        (NodeMessage::Serves { port: 1 }, true),
-        (NodeMessage::Woke { slept_ms: u64::MAX }, true),
+        (NodeMessage::AskQuorum, true),
         // It was not told to: it stays a member.
         (NodeMessage::Evicted, true),
         (NodeMessage::Renew { public_key: own_key.to_vec() }, true),
@@ -91,17 +90,11 @@ fn of_nodes(own_key: &[u8]) -> Vec<(NodeMessage, bool)> {
 fn of_coordinators() -> Vec<CoordinatorMessage> {
     vec![
         CoordinatorMessage::Welcome { version: "0".into() },
-        CoordinatorMessage::Target(Default::default()),
+        CoordinatorMessage::Facts(Box::default()),
+        CoordinatorMessage::Instructions { position: u64::MAX, instructions: Box::default() },
+        CoordinatorMessage::ReturnToPlan,
         CoordinatorMessage::Renewed { certificate: String::new() },
-        CoordinatorMessage::Coordinators(vec![(9, ([127, 0, 0, 1], 9).into())]),
-        CoordinatorMessage::Catalogue { applied: u64::MAX, models: Vec::new() },
-        CoordinatorMessage::Members(vec![NodeId::from_bits(9)]),
-        CoordinatorMessage::Lease { applied: u64::MAX, ends_s: Some(1) },
         CoordinatorMessage::Evict,
-        CoordinatorMessage::Contexts(Default::default()),
-        CoordinatorMessage::Sampling(Default::default()),
-        CoordinatorMessage::Truncation(Default::default()),
-        CoordinatorMessage::Draining { applied: u64::MAX, is_draining: true },
     ]
 }
 
@@ -136,14 +129,14 @@ async fn first_messages(member: &Member) {
     for (message, _) in of_nodes(&key) {
         let mut talk = member.dial().await;
         talk.say(&message).await;
-        if matches!(message, NodeMessage::Facts(_)) {
+        if message == NodeMessage::AskQuorum {
             let answer: CoordinatorMessage = talk.receive.expect(SOON).await.unwrap();
             assert_matches!(answer, CoordinatorMessage::Facts(_));
             (talk.send, talk.receive) = talk.session.open().await.unwrap();
             talk.say(&message).await;
         }
 
-        let is_hello = matches!(message, NodeMessage::Hello { .. });
+        let is_hello = matches!(message, NodeMessage::Hello(_));
         assert_eq!(talk.ends(!is_hello).await, !is_hello, "{message:?} as the first message");
     }
     for message in of_coordinators() {
@@ -215,7 +208,7 @@ async fn bad_frames(member: &Member) {
     assert!(talk.session.is_open());
 }
 
-/// Nodes before 0.3.0 still read with `AdminQuery`, and a call that the node does not confirm is not run.
+/// A call that the node does not confirm is not run.
 async fn admin_streams(member: &Member) {
     let talk = member.taken_in().await;
     let (mut send, mut receive) = talk.session.open().await.unwrap();

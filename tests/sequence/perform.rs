@@ -159,6 +159,7 @@ fn restore(world: &mut World, expected: &Expected, machine: usize) -> Outcome {
     world.store_vision_model(machine);
     world.start(expected, machine);
     checks::state_is_as_expected(world, expected)?;
+    replicas::grant_again(world, expected, machine)?;
     // A backup has no models.
     for model in expected.wanted_models() {
         pull(world, expected, machine, model)?;

@@ -54,7 +54,23 @@ pub(crate) fn lose_databases(world: &mut World, expected: &Expected, step: &Step
             }
         })?;
     }
-    checks::state_is_as_expected(world, expected)
+    checks::state_is_as_expected(world, expected)?;
+    grant_again(world, expected, machine)
+}
+
+/// The restore of an only coordinator ends every grant. Follows the remedy that it logs for each.
+pub(crate) fn grant_again(world: &mut World, expected: &Expected, coordinator: usize) -> Outcome {
+    if expected.coordinator_count() > 1 {
+        return Ok(());
+    }
+    wait_for("the restore ends the grants", || {
+        let grants = checks::rows(world, coordinator, "operators", "grants")?;
+        if grants.is_empty() { Ok(()) } else { Err(format!("{grants:?} still hold")) }
+    })?;
+    for (&machine, _) in expected.machines.iter().filter(|(_, part)| **part == Part::Operator) {
+        world.run(coordinator, &format!("operator add ada --node {}", machine_name(machine)))?;
+    }
+    Ok(())
 }
 
 /// Waits until all coordinators list the same keys, grants and members.

@@ -41,6 +41,7 @@ mod processes;
 mod random;
 mod real_engine;
 mod shrunk_model;
+pub mod ssh_host;
 mod stored_model;
 mod template;
 pub mod tmpfs;

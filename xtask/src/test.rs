@@ -346,6 +346,7 @@ fn run_scenarios(profile: &str, programs: &Path, names: &[&str], report: &mut Re
         .env("POMONA_TEST_GGUF", model::gguf()?)
         .env("POMONA_TEST_CLUSTER", "full");
     if names.is_empty() || names.contains(&"update") {
+        journeys::install_sshd()?;
         command.env("POMONA_TEST_RELEASED", released::build()?);
     }
     run("cargo test", &mut command)?;

@@ -130,6 +130,17 @@ pub(super) fn of_disk(node: &NodeStatus) -> Option<Item> {
     Some(Item::new(severity, problem, remedy))
 }
 
+/// A Mac that still answers with a replaced version of a model, as a laptop does until it has mains.
+pub fn of_old_versions(node: &NodeStatus) -> Option<Item> {
+    let models = Vec::from_iter(node.old_versions.iter().map(ToString::to_string));
+    let (name, first) = (&node.name, models.first()?);
+    Some(Item::new(
+        Warn,
+        format!("{name} still answers with an old version of {}", crate::some_of(&models)),
+        format!("a laptop copies the new one on mains, and `pomona pull {first}` on {name} copies it now"),
+    ))
+}
+
 pub fn of_folder(node: &NodeStatus) -> Option<Item> {
     let name = &node.name;
     let Some(problem) = &node.folder_problem else {

@@ -179,7 +179,7 @@ impl<'a> NewMachine<'a> {
         if self.options.name.as_ref().is_some_and(|name| *name != node.name) {
             tables::inform("It keeps its name, which `pomona node rename` changes.");
         }
-        if !node.connected && self.facts.is_coordinator {
+        if !node.connected && !node.refused && self.facts.is_coordinator {
             return Ok(None);
         }
         self.wait_until_connected(node.id).map(Some)

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context;
+use pomona_admin::attention::machines::of_old_versions;
 use pomona_admin::shell_word;
 use pomona_admin::status::{NodeStatus, Status};
 use pomona_cluster_config::Config;
@@ -139,6 +140,7 @@ impl<'a> Explanation<'a> {
             let declines = self.share.is_some_and(|share| share.declines);
             lines.extend((is_stressed(node) || !(is_brief || declines)).then(|| batch_line(node, now_s)));
         }
+        lines.extend(of_old_versions(node).map(|item| format!("{}: {}.", item.problem, item.remedy)));
         lines.extend(self.not_loaded.iter().map(|(model, why)| {
             format!("Requests for {model} leave, because it is not loaded here: {why}.")
         }));
@@ -272,7 +274,7 @@ fn advice(status: &Status, node: &NodeStatus, unmarked: Option<Unmarked>) -> Vec
     advice
 }
 
-/// Explains why surplus requests have not moved.
+/// Explains why requests that should leave have not moved.
 fn rack_advice(status: &Status, node: &NodeStatus) -> String {
     let is_rack = |other: &&NodeStatus| {
         other.connected && other.role != MachineRole::Laptop && other.engine().is_some()

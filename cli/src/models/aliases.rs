@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use pomona_admin::aliases::{self as api, AliasChange, ModelAliases};
-use pomona_admin::losses::NameChange;
+use pomona_admin::losses::{LIST, NameChange};
 use pomona_cluster_config::Config;
 use pomona_common::ModelName;
 
@@ -27,9 +27,8 @@ pub(crate) fn run(
         );
     }
     let model = model.map(str::parse::<ModelName>).transpose()?;
-    let lost = losses::list(config, &NameChange::Alias { alias: alias.to_owned(), model: model.clone() });
-    let is_unchecked = lost.is_none();
-    let lost = lost.unwrap_or_default();
+    let name_change = NameChange::Alias { alias: alias.to_owned(), model: model.clone() };
+    let lost = admin::call(config, &LIST, [&serde_json::json!(name_change)], &())?;
     Consent::of(yes, json).require(&lost)?;
 
     let change = AliasChange {
@@ -39,11 +38,6 @@ pub(crate) fn run(
         ends_privacy: losses::ends_privacy(&lost),
     };
     admin::call(config, &api::CHANGE, [], &change)?;
-    if is_unchecked {
-        tables::inform(
-            "warning: the coordinator did not list what this loses, as one of 0.10.0 cannot: check privacy and keys yourself",
-        );
-    }
     match model {
         Some(model) if admin::status(config).is_ok_and(|status| status.model(alias).is_some()) => {
             tables::say(&format!("The alias {alias} is set to {model}"));

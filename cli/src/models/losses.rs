@@ -49,7 +49,7 @@ impl Consent {
     }
 }
 
-/// `None` if no coordinator tells, as one of 0.10.0 cannot.
+/// `None` if no coordinator tells in time.
 pub(crate) fn list(config: &Config, change: &NameChange) -> Option<Vec<Loss>> {
     admin::call_within(config, LISTING_TIMEOUT, &LIST, [&serde_json::json!(change)])
 }

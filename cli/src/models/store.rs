@@ -112,9 +112,6 @@ impl Source {
         puller.confirm_replacement =
             Some(taken_name::confirm_replacement(config, is_revision, consent, progress));
         if let Some(text) = &arguments.adapter {
-            if puller.served.get(name).is_some_and(|served| !served.digests.has_adapter()) {
-                adapter::check_replacement(config, name)?;
-            }
             puller.adapter = Some(adapter::fetch(&puller, text, name, &mut shown_in(progress.bytes()))?);
         }
         let record = match self {

@@ -2,31 +2,15 @@
 
 import { poll, SLOW_POLL_INTERVAL_MS, state } from "./state.js";
 
-/** Coordinators without `whoami` do not say what they allow: the page offers these, and shows their refusals. */
-const WITHOUT_WHOAMI = {
-  role: "unknown",
-  node: null,
-  allowed: [
-    "GET /admin/v1/clouds",
-    "GET /admin/v1/keys",
-    "GET /admin/v1/usage",
-    "PATCH /admin/v1/models/{*name}",
-    "POST /admin/v1/nodes/{node}/eviction",
-    "POST /admin/v1/tokens",
-    "PUT /admin/v1/nodes/{node}/availability",
-  ],
-  own_node_only: [],
-};
-
 /** @type {Identity | null} */
 let lastKnown = null;
 
 /** The permissions of the machine that serves the page; `null` without a session, and until they are known. */
 export function identity() {
   if (!state.endpoint?.is_operator) return null;
-  const { value, status } = poll("whoami", SLOW_POLL_INTERVAL_MS);
+  const { value } = poll("whoami", SLOW_POLL_INTERVAL_MS);
   // A coordinator that is briefly unreachable changes no permission.
-  lastKnown = value ?? (status === 403 || status === 404 ? WITHOUT_WHOAMI : lastKnown);
+  lastKnown = value ?? lastKnown;
   return lastKnown;
 }
 

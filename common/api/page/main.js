@@ -14,16 +14,6 @@ import { overview } from "./views/overview.js";
 import { badge, button, field, form, hint, panel, primary, withCode } from "./widgets.js";
 
 const VIEWS = Object.entries({ overview, macs, models, chat, activity, keys });
-/** Where bookmarks of 0.2.0 and 0.3.0 lead. */
-const FORMER_VIEWS = new Map([
-  ["#connect", "#overview"],
-  ["#running", "#overview"],
-  ["#rented", "#macs"],
-  ["#batches", "#activity/jobs"],
-  ["#requests", "#activity/requests"],
-  ["#timeline", "#activity/events"],
-  ["#usage", "#keys"],
-]);
 /** @type {Record<string, string>} */
 const ROLE_LABELS = { "": "signed in", node: "node", rented: "rented node" };
 const RECONNECT_DELAY_MS = 2000;
@@ -61,8 +51,6 @@ follow();
 
 async function navigate() {
   state.notice = "";
-  const successor = FORMER_VIEWS.get(location.hash);
-  if (successor) history.replaceState(null, "", successor);
   const secret = new URLSearchParams(location.hash.slice(1)).get("secret");
   if (secret) {
     history.replaceState(null, "", `${PREFIX}/`);

@@ -4,12 +4,10 @@
 pub(crate) mod context_limit;
 pub(crate) mod default_model;
 pub(crate) mod fingerprint;
-pub(crate) mod model_cache;
 pub(crate) mod naming;
 pub(crate) mod private_names;
 pub(crate) mod stop_handle;
 pub(crate) mod text_cache;
-pub(crate) mod vision_lookup;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,7 +17,7 @@ use axum::http::Response;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::vision::VisionSpec;
+use pomona_common::version_settings::VersionSettings;
 use pomona_common::{
     Aliases, AnswerSource, CallerId, Class, Effort, Failure, ModelName, ModelRecord, NodeId, Request,
     SamplingDefaults, Slo, TextRequest,
@@ -129,19 +127,8 @@ pub trait Backend: Send + Sync + 'static {
         SamplingDefaults::default()
     }
 
-    /// A model's own sampling defaults; `None` while no machine that stores it can send them.
-    fn own_sampling(&self, _model: &ModelRecord) -> impl Future<Output = Option<SamplingDefaults>> + Send {
-        std::future::ready(Some(SamplingDefaults::default()))
-    }
-
-    /// A model's vision settings; `None` if it reads text only. Text requests do not ask. Fails with
-    /// [`Failure::vision_unknown`] if no machine sends them.
-    fn vision(
-        &self,
-        _model: &ModelRecord,
-    ) -> impl Future<Output = Result<Option<VisionSpec>, Failure>> + Send {
-        std::future::ready(Ok(None))
-    }
+    /// A version's own sampling defaults and vision; `None` until a machine that stores it has told them.
+    fn settings(&self, model: &ModelRecord) -> Option<VersionSettings>;
 
     /// Whether an encoder cuts long inputs where a request does not decide.
     fn truncates(&self, model: &ModelName) -> bool;
@@ -245,4 +232,10 @@ pub(crate) fn origin_of(backend: &impl Backend, caller: &Caller) -> Option<NodeI
 
 pub(crate) fn caller_id(backend: &impl Backend, caller: &Caller) -> CallerId {
     CallerId::new(caller.cache_salt(), origin_of(backend, caller))
+}
+
+/// Whether the cluster's own engines show images to a model. An adopted server's abilities are unknown.
+pub fn sees<B: Backend>(backend: &B, model: &ModelRecord) -> bool {
+    let is_chat = model.known_task().is_some_and(|task| task.is_chat());
+    is_chat && backend.settings(model).is_some_and(|settings| settings.vision.is_some())
 }

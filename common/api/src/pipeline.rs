@@ -1,7 +1,8 @@
 //! The steps that a request for completions takes in every protocol.
 //!
 //! 1. `posted` reads its body, and `labels` name it in the log.
-//! 2. `admission` finds its model and class, and checks them against its key.
+//! 2. `admission` finds its model and class, and checks them against its key, as it does for vectors and counts.
+//!    `begin` takes an admitted request through the steps below.
 //! 3. `resolve` tokenises its prompts, once `image_files` has validated their images.
 //! 4. `start` reserves its tokens, and hands the backend one [`Request`](pomona_common::Request) for each answer.
 //!    `as_text` writes the same for other servers. From here on it is `running`.
@@ -12,6 +13,7 @@ pub(crate) mod admission;
 mod answer_plan;
 pub(crate) mod answers;
 mod as_text;
+pub(crate) mod begin;
 pub(crate) mod fill;
 mod image_files;
 pub(crate) mod labels;

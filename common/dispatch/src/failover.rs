@@ -15,7 +15,6 @@ use crate::granted_stream::GrantedStream;
 use crate::migration::{Found, Grant, Migration, Search, should_migrate};
 use crate::retry::{Refused, max_backoff, retry};
 use crate::targets::Targets;
-use crate::unplanned::is_unplanned;
 
 /// Longest wait for a model that is about to be loaded.
 const MODEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +76,7 @@ async fn wait_or_refuse<T: Targets>(
         return Refused::Final(failure);
     }
 
-    let lacks_model = matches!(failure, Failure::ModelNotLoaded { .. }) && !is_unplanned(&failure);
+    let lacks_model = matches!(failure, Failure::ModelNotLoaded { .. }) && !failure.is_unplanned();
     if failure == Failure::NodeLost || (lacks_model && targets.awaits_silent_target()) {
         return Refused::until(failure, began + FAILOVER_TIMEOUT);
     }

@@ -9,10 +9,9 @@ use pomona_api::StopHandle;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::vision::VisionSpec;
-use pomona_common::{Failure, ModelName, NodeId, Request, SamplingDefaults, limits};
+use pomona_common::{Failure, ModelName, NodeId, Request, limits};
 use pomona_link::{FrameReceiver, FrameSender, LinkError, Session};
-use pomona_wire::{Message, WireError};
+use pomona_wire::WireError;
 use tokio::sync::mpsc;
 
 use self::upload::Patience;
@@ -213,34 +212,6 @@ async fn request_grant(
         stages: None,
         _held: None,
     })
-}
-
-/// A model's settings are a few bytes, and a request waits for them.
-const FETCH_SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Fetches a model's own sampling defaults; `None` if the peer lacks them or is gone.
-pub async fn fetch_sampling(session: &Session, model: &ModelName) -> Option<SamplingDefaults> {
-    fetch_settings(session, StreamRequest::FetchSampling(model.clone())).await
-}
-
-/// How a model takes images, `None` if it is blind, or why the peer cannot tell.
-pub type VisionAnswer = Result<Option<VisionSpec>, Failure>;
-
-/// Fetches how a model takes images; `None` if the peer lacks it or is gone.
-pub async fn fetch_vision(session: &Session, model: &ModelName) -> Option<VisionAnswer> {
-    let request = StreamRequest::FetchVision(model.clone());
-    match fetch_settings::<VisionAnswer>(session, request).await? {
-        Ok(Some(spec)) if !spec.is_valid() => None,
-        answer => Some(answer),
-    }
-}
-
-async fn fetch_settings<M: Message>(session: &Session, request: StreamRequest) -> Option<M> {
-    let (mut send, mut receive) = session.open().await.ok()?;
-    send.send(&request).await.ok()?;
-    let settings = receive.expect(FETCH_SETTINGS_TIMEOUT).await.ok()?;
-    send.finish();
-    Some(settings)
 }
 
 /// Tokenizers are megabytes, and a coordinator fetches them from a node.

@@ -285,11 +285,9 @@ mod tests {
         let cloud = || async {
             Err(Failure::Overloaded { detail: "cloud:a: rate limit reached".into(), retry_after_s: 12 })
         };
-        for (machines, soonest) in [
-            (Failure::ModelNotLoaded { model: "m".into(), detail: "no room".into() }, 12),
-            (full(30), 12),
-            (full(7), 7),
-        ] {
+        for (machines, soonest) in
+            [(Failure::not_loaded(&"m".parse().unwrap(), "no room"), 12), (full(30), 12), (full(7), 7)]
+        {
             let machines = || async { Err(Refused::Final(machines.clone())) };
             let outcome = waiting.hold_or_spill(&request(Class::Batch), &list, machines, Ok(cloud)).await;
             let Err(Failure::Overloaded { detail, retry_after_s }) = outcome else {
@@ -331,7 +329,7 @@ mod tests {
     #[test]
     fn the_largest_context_is_reported_unless_a_retry_may_help() {
         let exceeded = |context| Failure::ContextExceeded { tokens: 900, context };
-        let absent = Failure::ModelNotLoaded { model: "m".into(), detail: String::new() };
+        let absent = Failure::not_loaded(&"m".parse().unwrap(), String::new());
         for (preferred, other) in [
             (exceeded(800), exceeded(100)),
             (exceeded(100), absent),

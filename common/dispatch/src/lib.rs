@@ -26,12 +26,10 @@ mod spill;
 mod standby;
 mod targets;
 mod tunnel;
-mod unplanned;
 
 pub use failover::generate;
 pub use granted_stream::{
-    GrantedStream, StageEvent, StageGrant, Stages, VisionAnswer, ask, ask_within, fetch_sampling, fetch_text,
-    fetch_vision, request_from_node,
+    GrantedStream, StageEvent, StageGrant, Stages, ask, ask_within, fetch_text, request_from_node,
 };
 pub use hold::{Waiting, soonest_retry};
 pub use lasting_tasks::end_process_on_panic;
@@ -42,4 +40,3 @@ pub use spill::{SPILL_TIMEOUT, request_from_cloud};
 pub use standby::request_copy;
 pub use targets::{Targets, migration_permits};
 pub use tunnel::{AcceptedCall, serve_admin_call, serve_batch_call};
-pub use unplanned::{is_unplanned, unplanned};

@@ -35,14 +35,14 @@ async fn node_and_coordinator_exchange_messages() {
         assert_eq!(session.peer().role, role);
         let (mut send, mut receive) = session.accept().await.unwrap();
         let hello: NodeMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
-        assert_matches!(hello, NodeMessage::Store { .. });
+        assert_matches!(hello, NodeMessage::Store(_));
         send.send(&CoordinatorMessage::Welcome { version: "1".into() }).await.unwrap();
         session.ended().await;
     };
     let ask = async {
         let session = client.dial(address, Purpose::Control).await.unwrap();
         let (mut send, mut receive) = session.open().await.unwrap();
-        send.send(&NodeMessage::Store { models: vec![] }).await.unwrap();
+        send.send(&NodeMessage::Store(Box::default())).await.unwrap();
         let welcome: CoordinatorMessage = receive.expect(FRAME_TIMEOUT).await.unwrap();
         assert_matches!(welcome, CoordinatorMessage::Welcome { .. });
         session.close("done");

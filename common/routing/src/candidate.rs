@@ -57,11 +57,11 @@ pub struct Candidate {
     pub follows_rack: bool,
     /// Whether a person sits at it.
     pub is_personal: bool,
-    /// Slots for this class, without the surplus ones of unmarked requests.
+    /// Slots for this class, without the overflow slots of unmarked requests.
     pub slots: u32,
     /// Whether all of them are taken, or the memory that the prompt needs.
     pub full: bool,
-    /// Whether the node is full, though its last report leaves a slot free, if only a surplus one.
+    /// Whether the node is full, though its last report leaves a slot free, if only an overflow slot.
     pub has_just_filled: bool,
     /// Cached prefix of the prompt, as far as known (see [`Affinity`](crate::Affinity)).
     pub warm: PrefixHit,

@@ -43,7 +43,7 @@ impl CrashedPrompts {
         failure: Failure,
         now: Duration,
     ) -> Failure {
-        let is_suspected = failure == Failure::suspected_prompt();
+        let is_suspected = failure == Failure::SuspectedPrompt;
         // A request to another program's server has no tokens to be known by.
         if request.prompt.is_empty() || !(is_suspected || failure == Failure::EngineLost) {
             return failure;
@@ -116,7 +116,7 @@ mod tests {
     fn after(losses: &[(u128, bool)]) -> (CrashedPrompts, Failure) {
         let (mut crashed, mut last) = (CrashedPrompts::default(), Failure::NodeLost);
         for (node, is_suspected) in losses {
-            let failure = if *is_suspected { Failure::suspected_prompt() } else { Failure::EngineLost };
+            let failure = if *is_suspected { Failure::SuspectedPrompt } else { Failure::EngineLost };
             crashed.on_failure(&prompt(9), NodeId::from_bits(*node), Failure::EngineLost, NOW);
             last = crashed.on_failure(&prompt(1), NodeId::from_bits(*node), failure, NOW);
         }

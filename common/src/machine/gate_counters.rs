@@ -1,4 +1,4 @@
-//! Counters for the gates, sent after each report by nodes, to coordinators that know it.
+//! Counters for the gates, which nodes report.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ pub struct FirstToken {
     pub given_up: bool,
 }
 
-/// Speeds of answers, sent after each report.
+/// Speeds of answers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Speeds {
     /// Interactive answers since the node's process started that had a promised speed and enough tokens to measure it.

@@ -43,7 +43,7 @@ pub struct QueueClaim {
     pub is_accepted: bool,
     /// The client's request, which all its answers share.
     pub request: Option<RequestId>,
-    /// See [`Hints::is_later_answer`](crate::Hints::is_later_answer). False for the parts of a list to embed.
+    /// Whether its [place](crate::AnswerPlace) is not the first. False for the parts of a list to embed.
     pub is_later_answer: bool,
 }
 

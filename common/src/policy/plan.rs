@@ -17,15 +17,8 @@ pub struct Plan {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeTarget {
-    /// Grows with every change of this node's target; a node refuses an older one.
+    /// Grows with every change of this node's target.
     pub generation: u64,
     /// Models to have loaded, each with the reason for its place.
     pub models: BTreeMap<ModelName, String>,
-}
-
-impl NodeTarget {
-    /// Whether a target of this generation replaces the latest one: an older one never does, from any coordinator.
-    pub const fn replaces(generation: u64, latest: u64) -> bool {
-        generation >= latest
-    }
 }

@@ -14,18 +14,6 @@ pub trait Versioned: Clone + PartialEq {
 
     /// Counts what was agreed on, from 1.
     fn version(&self) -> u64;
-
-    /// Replaces the known value if this one is newer, or differs under the same version, since a stored one may lack
-    /// later parts. Returns whether it did.
-    fn replace_in(&self, known: &mut Option<Self>) -> bool {
-        let is_update = known.as_ref().is_none_or(|known| {
-            known.version() < self.version() || known.version() == self.version() && known != self
-        });
-        if is_update {
-            *known = Some(self.clone());
-        }
-        is_update
-    }
 }
 
 impl Versioned for KnobSet {

@@ -1,15 +1,26 @@
-//! Facts about the cluster that a node may skip, under the rules of [`NodeFacts`](super::node_facts::NodeFacts).
+//! What only one coordinator knows of the cluster. A node may skip these facts, under the rules of [`NodeFacts`](super::node_facts::NodeFacts).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::catalogue::ModelDigests;
 use crate::id::ModelName;
+use crate::policy::truncation::LengthRefusals;
+use crate::version_settings::VersionSettings;
 
 /// Never rename a field or a variant in it: the names are on the wire.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CoordinatorFacts {
+    /// The settings of the catalogue's versions, as far as their holders have told them.
+    pub settings: BTreeMap<ModelName, (ModelDigests, VersionSettings)>,
+    /// Largest usable context of each model on any node that serves the team, in tokens.
+    pub contexts: BTreeMap<ModelName, u32>,
+    /// For the team's nodes: refusals of long inputs. Coordinators learn each other's through their nodes.
+    pub length_refusals: LengthRefusals,
+    /// For a rented node: whether this coordinator requires API keys.
+    pub needs_keys: bool,
     /// Models of the catalogue that only nodes store whose owners decline other people's requests.
     pub withheld: BTreeSet<ModelName>,
     /// Whether no node that serves the team has a model loaded, or would load one on request.
@@ -22,9 +33,6 @@ pub struct CoordinatorFacts {
     /// The coordinators that share a working quorum with this one now, itself included. Empty if it is alone.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub quorum: BTreeSet<u64>,
-    /// Models with `--keep SECONDS`, which never become dormant.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub timed: Option<BTreeSet<ModelName>>,
     /// For each copy that this coordinator wants the node to make, whether it may run now. One that none allows pauses.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub copies: BTreeMap<ModelName, bool>,

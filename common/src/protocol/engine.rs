@@ -33,9 +33,7 @@ pub enum EngineCommand {
     /// Drop a model; its sequences end with a failure.
     Unload(ModelName),
     /// End a sequence without an answer.
-    Cancel {
-        sequence: u64,
-    },
+    Cancel { sequence: u64 },
     /// Asks for [`EngineEvent::Report`].
     Report,
     /// Sent just before the sequence's start. The engine connects when the sequence is admitted, and only if memory and
@@ -61,10 +59,7 @@ pub enum EngineCommand {
         sockets: Vec<String>,
     },
     /// Keep memory for a dormant model out of the budget, from its unload until its next load. Zero bytes end that.
-    Reserve {
-        model: ModelName,
-        bytes: u64,
-    },
+    Reserve { model: ModelName, bytes: u64 },
     /// Start a sequence under a number of the node's choice. `pomona_wire` encodes this variant itself. It stays last,
     /// because serde numbers the variants after a skipped one differently when it reads.
     #[serde(skip)]

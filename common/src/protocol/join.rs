@@ -24,7 +24,7 @@ pub const DUPLICATE_REMEDY: &str = "run `pomona leave --force` on the copy, and 
 pub const OUTDATED: &str = "this machine's Pomona is too old for that one's";
 /// Why this machine has refused another one's version.
 pub const PEER_OUTDATED: &str = "its Pomona is too old for this machine's";
-/// The remedy for another machine that is too old. `pomona update` waits for a cluster, which that machine lacks.
+/// The remedy for a coordinator that is too old. `pomona update` waits for a cluster, which that machine lacks.
 pub const UPDATE_REMEDY: &str = "stop Pomona there, run the new `install.sh`, and start it again";
 /// Ends the refusals of a node without approval, in every version.
 const APPROVE_COMMAND: &str = "`pomona node approve`";

@@ -1,5 +1,4 @@
-//! Facts about a node that a coordinator may skip. They travel by name, so a new fact is a new field and needs no new
-//! version of the protocol.
+//! Facts about a node that a coordinator may skip. A new fact is a new field, and needs no new number of the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +8,6 @@ use crate::id::ModelName;
 use crate::machine::gpu_limits::GpuLimits;
 use crate::policy::callers::CallerId;
 use crate::policy::class::Class;
-use crate::protocol::folder_problem::FolderProblem;
 use crate::protocol::illness::Illness;
 use crate::protocol::model_use::ModelUse;
 use crate::protocol::prefill::RunningPrefill;
@@ -25,7 +23,7 @@ pub const MAX_BUSIEST_CALLERS: usize = 4;
 /// Never rename a field or a variant in it: the names are on the wire.
 ///
 /// A field has its default if the node does not send it, or if the coordinator cannot read it, such as for an unknown
-/// variant. So a default has to mean "unknown", or be true of older nodes.
+/// variant. So a default has to mean "unknown".
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeFacts {
@@ -33,9 +31,8 @@ pub struct NodeFacts {
     pub stall_cause: Option<StallCause>,
     /// The prefills that have run for a second or more.
     pub prefills: Vec<RunningPrefill>,
-    /// The use of its models, but for those whose load has met no request yet. A node that sends this also parks the
-    /// requests that [await a place](crate::Hints::awaits_place).
-    pub uses: Option<BTreeMap<ModelName, ModelUse>>,
+    /// The use of its models, but for those whose load has met no request yet.
+    pub uses: BTreeMap<ModelName, ModelUse>,
     /// Requests that wait for a model which is not loaded.
     pub parked: BTreeMap<ModelName, u32>,
     /// Models whose load has failed lately, also if its target no longer has them.
@@ -55,12 +52,9 @@ pub struct NodeFacts {
     /// While it refuses requests for lack of slots: the callers with the most requests of that class, and their numbers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub busiest_callers: Vec<(CallerId, u32)>,
-    /// The running and waiting [surplus answers](crate::Request::is_surplus). Only nodes that send this let them yield.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub surplus_answers: Option<BTreeMap<Class, u32>>,
-    /// The node's built-in default of `batch.step_share`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub default_step_share: Option<u32>,
+    /// The running and waiting [surplus answers](crate::Request::is_surplus).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub surplus_answers: BTreeMap<Class, u32>,
     /// The latest position, with its epoch, of the API keys that the node has. It ignores keys from earlier positions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys_position: Option<u64>,
@@ -76,10 +70,7 @@ pub struct NodeFacts {
     /// Models whose copy waits for a connection to a source. Such a copy has not failed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub interrupted_copies: BTreeSet<ModelName>,
-    /// Stored models with a [record of the hub's commit](crate::protocol::hub_origin).
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub hub_models: BTreeSet<ModelName>,
-    /// Whether the node takes such models from the hub, and the hub did not fail its latest try.
+    /// Whether the node takes [models of the hub](super::store_listing::StoreListing::hub_models) from there, and the hub did not fail its latest try.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub uses_hub: bool,
     /// Models that its report lists as loaded, but whose memory is freed until their next request.
@@ -88,9 +79,6 @@ pub struct NodeFacts {
     /// The dormant models whose load would take memory from other programs.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub without_room_to_wake: BTreeSet<ModelName>,
-    /// Set while the node cannot use the folder of its models, and so can store none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub folder_problem: Option<FolderProblem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub illness: Option<Illness>,
     /// Decides the first role of a node that joins without a token.
@@ -101,24 +89,9 @@ pub struct NodeFacts {
     /// The port of the node's endpoint, while that serves plain HTTP to the network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plain_http_port: Option<u16>,
-    /// Digests of its stored weights that came from a path or a private repository.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub unpublished: BTreeSet<String>,
-    /// For the weights of each stored fine-tune, the digest of its base's.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub bases: BTreeMap<String, String>,
-    /// The stored models that the node cannot read now, although it can read their folder.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub unreadable: BTreeSet<ModelName>,
     #[serde(skip_serializing_if = "RevivedKeys::is_empty")]
     pub revived_keys: RevivedKeys,
-    /// Whether the node can open a model [with an adapter](crate::ModelDigests::has_adapter).
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub applies_adapters: bool,
     /// Whether its port for weights and KV is bound to loopback, so that other machines need not dial it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_closed_port: bool,
-    /// The `system_fingerprint` of each stored model's answers.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub fingerprints: BTreeMap<ModelName, String>,
 }

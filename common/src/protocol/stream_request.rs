@@ -24,8 +24,6 @@ pub enum StreamRequest {
     FetchUsage(String),
     /// Begin, renew or end a trial. One byte follows: 0 if another trial runs there, else 1.
     TryKnobs(Box<Trial>),
-    /// Send the model's own sampling defaults: one [`SamplingDefaults`](crate::SamplingDefaults) follows.
-    FetchSampling(ModelName),
     /// Run a call of the admin API: [`AdminFrame`](crate::protocol::admin::AdminFrame)s follow in both directions.
     Admin(Box<AdminCall>),
     /// Download or delete a model: a [`StoreReply`](super::store::StoreReply) follows, as JSON.
@@ -38,6 +36,4 @@ pub enum StreamRequest {
     Batch(Box<BatchCall>),
     /// Store, send, list or delete blobs.
     Blob(Box<BlobRequest>),
-    /// Send how the model takes images: its [`VisionSpec`](crate::vision::VisionSpec) follows, or `None` if it is blind.
-    FetchVision(ModelName),
 }

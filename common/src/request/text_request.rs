@@ -48,8 +48,6 @@ pub struct TextRequest {
     pub seed: Option<u64>,
     /// Body of the request as the client meant it, a JSON object: with tools, schemas and images, and without defaults.
     pub body: Option<Arc<str>>,
-    /// Whether only the body is complete: peers that do not know it are not asked.
-    pub needs_body: bool,
 }
 
 /// Part of an answer of another program's server, beside its text.
@@ -88,7 +86,6 @@ impl TextRequest {
             frequency_penalty: sampling.frequency_penalty,
             seed: None,
             body: None,
-            needs_body: false,
         }
     }
 

@@ -43,6 +43,9 @@ pub enum WireError {
     /// The payload is not a map of named fields.
     #[error("named fields do not decode")]
     Fields(#[source] rmp_serde::decode::Error),
+    /// The payload is not compressed as its kind is.
+    #[error("payload does not decompress")]
+    Inflate(#[source] std::io::Error),
     /// The first byte of the payload names no message.
     #[error("unknown message tag {0}")]
     Tag(u8),

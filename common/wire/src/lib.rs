@@ -7,8 +7,8 @@
 //! A frame of another kind or of a newer version is refused by name before its payload is
 //! looked at, and nothing longer than the kind's limit is read.
 //!
-//! Payloads are bincode, except for a [`Request`](pomona_common::Request), a request to a cloud and the peers' facts:
-//! those are MessagePack with named fields, so that they can grow.
+//! Payloads are bincode, except for a [`Request`](pomona_common::Request), a request to a cloud and the control
+//! messages: those are MessagePack with named fields, so that they can grow.
 #![forbid(unsafe_code)]
 
 mod control_message;

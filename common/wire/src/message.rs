@@ -1,5 +1,6 @@
 //! The kinds of frame.
 
+use pomona_common::limits;
 use pomona_common::protocol::admin::AdminFrame;
 use pomona_common::protocol::control::TextBundle;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
@@ -9,8 +10,6 @@ use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
-use pomona_common::vision::VisionSpec;
-use pomona_common::{Failure, SamplingDefaults, limits};
 
 use crate::error::WireError;
 use crate::{engine_command, named, positional, stream_request};
@@ -76,7 +75,7 @@ macro_rules! request_message {
     };
 }
 
-// Kinds 1 and 2 are in `control_message`.
+// Kinds 1 and 2 are in `control_message`, and 14 and 16 are never used again.
 request_message!(StreamRequest, kind 3, stream_request);
 message!(GenerationEvent, kind 4, limit limits::STREAM_FRAME_BYTES);
 message!(TextBundle, kind 5, limit limits::TEXT_BUNDLE_BYTES);
@@ -88,9 +87,7 @@ message!(WeightsRequest, kind 10, limit limits::JOIN_FRAME_BYTES);
 message!(Manifest, kind 11, limit limits::MANIFEST_FRAME_BYTES);
 message!(RenewRequest, kind 12, limit limits::JOIN_FRAME_BYTES);
 message!(RenewAnswer, kind 13, limit limits::JOIN_FRAME_BYTES);
-message!(SamplingDefaults, kind 14, limit limits::JOIN_FRAME_BYTES);
 message!(AdminFrame, kind 15, limit limits::CONTROL_FRAME_BYTES);
-message!(Result<Option<VisionSpec>, Failure>, kind 16, limit limits::JOIN_FRAME_BYTES);
 
 impl Message for HubOrigin {
     const KIND: u8 = 17;
@@ -102,6 +99,6 @@ impl Message for HubOrigin {
     }
 
     fn decode_payload(payload: &[u8]) -> Result<Self, WireError> {
-        named::decode_skippable(payload)
+        named::decode_skippable(payload, 1)
     }
 }

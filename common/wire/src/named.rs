@@ -1,6 +1,7 @@
 //! Values in MessagePack, with named fields. In a request, unknown hints are skipped, and any other unknown name is
-//! refused. In a peer's facts, every field that cannot be read is skipped.
+//! refused. In a control message, every field with a default that cannot be read is skipped.
 
+use std::cell::Cell;
 use std::io::{self, Read};
 
 use pomona_common::{Failure, ModelName, Request, limits};
@@ -19,6 +20,8 @@ const MAX_READS: usize = 16 * limits::MESSAGES;
 const QUOTED_CHARS: usize = 100;
 /// The beginning of the path of every hint.
 const HINTS: &str = "hints.";
+/// Fields that are tried alone in one value: several times as many as a report has.
+const MAX_TRIED_FIELDS: usize = 1024;
 /// MessagePack's markers of maps: those that hold a length of up to 15, and the one that a 16-bit length follows.
 const SHORT_MAP: u8 = 0x80;
 const LAST_SHORT_MAP: u8 = 0x8f;
@@ -56,44 +59,63 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> 
     }
 }
 
-/// Decodes a struct with `#[serde(default)]`, and leaves out the fields that this program cannot read.
-///
-/// serde gives up a whole struct at an unknown variant in one field, so each field is first tried alone.
-pub(crate) fn decode_skippable<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    let (count, mut rest) = match bytes {
-        [marker @ SHORT_MAP..=LAST_SHORT_MAP, rest @ ..] => (u16::from(marker - SHORT_MAP), rest),
-        [MAP_16, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
-        [] | [MAP_16, ..] => return Err(WireError::Truncated),
-        [marker, ..] => return Err(WireError::Tag(*marker)),
+/// Decodes a value, and leaves out the fields with a default that this program cannot read, down to so many `levels` of
+/// maps.
+pub(crate) fn decode_skippable<T: DeserializeOwned>(bytes: &[u8], levels: usize) -> Result<T, WireError> {
+    let mut whole = deserializer(bytes);
+    let error = match T::deserialize(&mut whole) {
+        Ok(value) if whole.get_ref().rest.is_empty() => return Ok(value),
+        Ok(_) => return Err(WireError::TrailingBytes(whole.get_ref().rest.len())),
+        Err(error) => error,
     };
 
-    let (mut readable, mut readable_count) = (Vec::new(), 0);
+    let decode = |bytes: &[u8]| T::deserialize(&mut deserializer(bytes)).ok();
+    let readable =
+        readable_part(bytes, levels, &|bytes| decode(bytes).is_some(), &Cell::new(MAX_TRIED_FIELDS));
+    readable.and_then(|readable| decode(&readable)).ok_or(WireError::Fields(error))
+}
+
+/// A map without its unreadable fields. serde gives up a whole struct at an unknown variant in one field, so each field
+/// is tried alone.
+fn readable_part(
+    map: &[u8],
+    levels: usize,
+    is_readable: &dyn Fn(&[u8]) -> bool,
+    tries_left: &Cell<usize>,
+) -> Option<Vec<u8>> {
+    let levels_below = levels.checked_sub(1)?;
+    let (count, mut rest) = match map {
+        [marker @ SHORT_MAP..=LAST_SHORT_MAP, rest @ ..] => (u16::from(marker - SHORT_MAP), rest),
+        [MAP_16, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
+        _ => return None,
+    };
+
+    let (mut fields, mut kept) = (Vec::new(), 0_u16);
     for _ in 0..count {
-        let field;
-        (field, rest) = split_field(rest).map_err(WireError::Fields)?;
-        if decode_map::<T>(1, field).is_ok() {
-            readable.extend_from_slice(field);
-            readable_count += 1;
+        tries_left.set(tries_left.get().checked_sub(1)?);
+        let (name, after_name) = split_value(rest)?;
+        let value;
+        (value, rest) = split_value(after_name)?;
+
+        let reads_alone = |value: &[u8]| is_readable(&[&[SHORT_MAP + 1], name, value].concat());
+        let readable = if reads_alone(value) {
+            Some(value.to_vec())
+        } else {
+            readable_part(value, levels_below, &reads_alone, tries_left).filter(|part| reads_alone(part))
+        };
+        if let Some(value) = readable {
+            fields.extend([name, &value].concat());
+            kept += 1;
         }
     }
-    if !rest.is_empty() {
-        return Err(WireError::TrailingBytes(rest.len()));
-    }
-
-    decode_map(readable_count, &readable).map_err(WireError::Fields)
+    rest.is_empty().then(|| [&[MAP_16][..], &kept.to_be_bytes(), &fields].concat())
 }
 
-/// Splits after the first name and its value.
-fn split_field(fields: &[u8]) -> Result<(&[u8], &[u8]), Error> {
-    let mut deserializer = deserializer(fields);
-    let _name = IgnoredAny::deserialize(&mut deserializer)?;
-    let _value = IgnoredAny::deserialize(&mut deserializer)?;
-    Ok(fields.split_at(fields.len() - deserializer.get_ref().rest.len()))
-}
-
-fn decode_map<T: DeserializeOwned>(count: u16, fields: &[u8]) -> Result<T, Error> {
-    let map = [&[MAP_16][..], &count.to_be_bytes(), fields].concat();
-    T::deserialize(&mut deserializer(&map))
+/// Splits after the first value.
+fn split_value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut deserializer = deserializer(bytes);
+    IgnoredAny::deserialize(&mut deserializer).ok()?;
+    Some(bytes.split_at(bytes.len() - deserializer.get_ref().rest.len()))
 }
 
 fn deserializer(bytes: &[u8]) -> rmp_serde::Deserializer<ReadReader<CountedReader<'_>>> {

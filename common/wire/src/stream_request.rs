@@ -9,20 +9,18 @@ use crate::positional::tagged;
 const RUN: u8 = 18;
 const SPILL: u8 = 19;
 
-// The gaps are the two tags above, and tags that are never used again.
+// The gaps are the two tags above, and tags that are never used again. Coordinators of all versions send each other `Blob`.
 tagged! {
     StreamRequest except StreamRequest::Run(_) | StreamRequest::Spill(_),
     1 => FetchText(model),
     9 => FetchUsage(cursor),
     10 => TryKnobs(trial),
-    11 => FetchSampling(model),
     12 => Admin(call),
     13 => Store(request),
     14 => PermitKv(request),
     15 => ExpectKv(permit),
     16 => Batch(call),
     17 => Blob(request),
-    20 => FetchVision(model),
 }
 
 pub(crate) fn encode(message: &StreamRequest, frame: &mut Vec<u8>) -> Result<(), WireError> {

@@ -1,22 +1,18 @@
 //! Golden bytes of messages, and bad frames.
 
 use std::assert_matches;
-use std::collections::BTreeMap;
 
 use pomona_common::hex;
-use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
-use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds, Staging};
 use pomona_common::protocol::admin::AdminFrame;
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::protocol::blobs::BlobRequest;
+use pomona_common::protocol::control::NodeMessage;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent};
 use pomona_common::protocol::generation::{Accounting, Chunk, FinishReason};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::weights::{Manifest, WeightsRequest};
-use pomona_common::vision::{VisionFamily, VisionSpec};
 use pomona_common::{
-    Class, Failure, GenerationEvent, ModelDigests, NodeId, Request, RequestId, SamplingDefaults, TokenId,
-    Vectors, limits,
+    Class, Failure, GenerationEvent, ModelDigests, NodeId, Request, RequestId, TokenId, Vectors, limits,
 };
 use pomona_wire::{HEADER_BYTES, Message, WireError, decode_body, encode, read_from, write_to};
 
@@ -32,7 +28,7 @@ fn request() -> Result<Request, pomona_common::id::IdError> {
     })
 }
 
-/// Released bytes: they must decode for ever. A change here is a new version.
+/// A change of these bytes needs a new number of the protocol.
 #[test]
 fn golden_frames_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     let chunk = GenerationEvent::Chunk(Chunk { position: 3, tokens: vec![5, 251, 70_000], logprobs: vec![] });
@@ -57,92 +53,10 @@ fn golden_frames_still_decode() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+/// Coordinators of different releases send each other this request.
 #[test]
-fn golden_frames_of_protocol_18_still_decode() -> Result<(), Box<dyn std::error::Error>> {
-    assert_eq!(hex::encode(encode(&GenerationEvent::Progress)?), "0300000004010a");
-    let exceeded = GenerationEvent::Failed(Failure::ContextExceeded { tokens: 9, context: 8 });
-    assert_eq!(hex::encode(encode(&exceeded)?), "060000000401030b0908");
-    let contexts = BTreeMap::from([("m".parse()?, 8)]);
-    let largest = CoordinatorMessage::Contexts(contexts.clone());
-    assert_eq!(hex::encode(encode(&largest)?), "0700000002011501016d08");
-    let capacity = NodeMessage::Capacity(Box::new(NodeCapacity {
-        is_automatic: true,
-        gpu_limit: Some(5),
-        engine: Some(EngineCapacity {
-            budget: MemoryBudget { kv: 1, scratch: 2 },
-            gpu_limit: None,
-            cached: 3,
-            peak: 4,
-            contexts,
-        }),
-    }));
-    assert_eq!(hex::encode(encode(&capacity)?), "1000000001020e01010501010200030401016d08");
-    Ok(())
-}
-
-#[test]
-fn golden_frames_of_protocol_26_still_decode() -> Result<(), Box<dyn std::error::Error>> {
-    let speed = ModelSpeed {
-        prefill_ns_per_token: Some(2),
-        context_unit: 3,
-        decode_ns_per_token: None,
-        staging: Some(Staging { layers: 4, kv_bytes_per_token: 5, activation_bytes_per_token: 6, layout: 7 }),
-    };
-    let speeds = ModelSpeeds::from([("m".parse()?, speed)]);
-    let message = NodeMessage::ModelSpeeds(speeds.clone());
-    assert_eq!(hex::encode(encode(&message)?), "0f00000001021201016d010203000104050607");
-    assert_eq!(hex::encode(encode(&EngineEvent::Speeds(speeds))?), "0f00000007010d01016d010203000104050607");
-    assert_eq!(hex::encode(encode(&GenerationEvent::AwaitsStages)?), "0300000004010e");
-    let fetch = EngineCommand::FetchStages { sequence: 9, sockets: vec!["a".into()] };
-    for (command, golden) in [
-        (EngineCommand::ReportSpeeds, "03000000060118"),
-        (fetch, "0700000006011909010161"),
-        (EngineCommand::AgentPace(20), "0400000006011a14"),
-    ] {
-        let frame = encode(&command)?;
-        assert_eq!(hex::encode(&frame), golden);
-        assert_eq!(decode_body::<EngineCommand>(&frame[4..])?, command);
-    }
-    Ok(())
-}
-
-#[test]
-fn golden_frames_of_protocol_25_still_decode() -> Result<(), Box<dyn std::error::Error>> {
-    let request = StreamRequest::FetchVision("m".parse()?);
-    let frame = encode(&request)?;
-    assert_eq!(hex::encode(&frame), "05000000030114016d");
-    assert_eq!(decode_body::<StreamRequest>(&frame[4..])?, request);
-    let engine = NodeMessage::EngineProtocol(21);
-    assert_eq!(hex::encode(encode(&engine)?), "0400000001021115");
-    let spec = VisionSpec { family: VisionFamily::Gemma3 { side: 56, tokens: 16 }, image_token: 7 };
-    for (vision, golden) in [(None, "0400000010010000"), (Some(spec), "080000001001000102381007")] {
-        let vision: Result<_, Failure> = Ok(vision);
-        let frame = encode(&vision)?;
-        assert_eq!(hex::encode(&frame), golden);
-        assert_eq!(decode_body::<Result<Option<VisionSpec>, Failure>>(&frame[4..])?, vision);
-    }
-    Ok(())
-}
-
-#[test]
-fn golden_frames_of_protocol_19_still_decode() -> Result<(), Box<dyn std::error::Error>> {
-    let request = StreamRequest::FetchSampling("m".parse()?);
-    assert_eq!(hex::encode(encode(&request)?), "0500000003010b016d");
-    let mut defaults = SamplingDefaults::default();
-    defaults.set("top_k", 2.0)?;
-    let values = "0105746f705f6b0000000000000040";
-    let mut frame = encode(&defaults)?;
-    assert_eq!(hex::encode(&frame), format!("110000000e01{values}"));
-    assert_eq!(decode_body::<SamplingDefaults>(&frame[4..])?, defaults);
-    let overrides = CoordinatorMessage::Sampling(Box::new(pomona_common::SamplingOverrides {
-        version: 3,
-        models: BTreeMap::from([("m".parse()?, defaults)]),
-        efforts: BTreeMap::new(),
-    }));
-    assert_eq!(hex::encode(encode(&overrides)?), format!("160000000201160301016d{values}"));
-    // The sign of `top_k`: a peer's values are checked as they are read.
-    *frame.last_mut().ok_or("empty frame")? |= 0x80;
-    assert!(decode_body::<SamplingDefaults>(&frame[4..]).is_err());
+fn a_request_for_blobs_keeps_its_bytes() -> Result<(), WireError> {
+    assert_eq!(hex::encode(encode(&StreamRequest::Blob(Box::new(BlobRequest::List)))?), "0400000003011102");
     Ok(())
 }
 
@@ -183,7 +97,6 @@ fn golden_frames_of_reuse_still_decode() -> Result<(), Box<dyn std::error::Error
         peer_tokens: 4,
     });
     assert_eq!(hex::encode(encode(&reuse)?), "0700000004010c01030204");
-    assert!(hex::encode(encode(&EngineCommand::Speculation(true))?).ends_with("1001"));
     Ok(())
 }
 

@@ -3,7 +3,12 @@
 use std::assert_matches;
 use std::error::Error;
 
-use pomona_common::protocol::control::NodeMessage;
+use std::io::{Read, Write};
+
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, Report};
 use pomona_common::protocol::engine::EngineCommand;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
@@ -11,7 +16,7 @@ use pomona_common::protocol::request_outcome::RequestOutcome;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::{Failure, Request, Task, TextPrompt, TextRequest, Watts, limits};
-use pomona_wire::{WireError, decode_body, encode};
+use pomona_wire::{Message, WireError, decode_body, encode};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -92,7 +97,7 @@ fn a_token_takes_four_bytes() -> Outcome {
 
 /// Renaming a field breaks every peer.
 #[test]
-fn the_names_of_protocol_24_still_decode() -> Outcome {
+fn the_names_of_requests_still_decode() -> Outcome {
     for (golden, request) in [
         (&include_bytes!("../golden/named-generate.bin")[..], request()?),
         (include_bytes!("../golden/named-forward.bin"), forward(1)?),
@@ -105,15 +110,10 @@ fn the_names_of_protocol_24_still_decode() -> Outcome {
 #[test]
 fn unknown_facts_and_unknown_parts_of_facts_are_skipped() -> Outcome {
     let body = body_of(facts()?)?;
-    for parent in ["", "power_budget", "progress"] {
+    for parent in ["Report", "facts", "machine", "power_budget", "progress"] {
         let newer = with_field(&body, parent, "fan_rpm", &[ARRAY_OF_ONE, 7])?;
         assert_eq!(facts_of(&newer)?, facts()?, "{parent}");
     }
-
-    // From 16 fields on, a map has another marker.
-    let unknown = (0..20).flat_map(|number| [string(&format!("fact_{number}")), vec![NIL]].concat());
-    let many = [&body[..3], &[0xde, 0, 20 + (body[3] - EMPTY_MAP)], &unknown.collect::<Vec<_>>(), &body[4..]];
-    assert_eq!(facts_of(&many.concat())?, facts()?);
     Ok(())
 }
 
@@ -136,7 +136,7 @@ fn a_fact_that_cannot_be_read_costs_no_other() -> Outcome {
 
 #[test]
 fn facts_that_a_node_does_not_send_have_their_defaults() -> Outcome {
-    let empty = [&body_of(facts()?)?[..3], &[EMPTY_MAP]].concat();
+    let empty = [&[EMPTY_MAP + 1][..], &string("Report"), &[EMPTY_MAP]].concat();
     assert_eq!(facts_of(&empty)?, NodeFacts::default());
     Ok(())
 }
@@ -144,12 +144,12 @@ fn facts_that_a_node_does_not_send_have_their_defaults() -> Outcome {
 #[test]
 fn facts_that_are_cut_deep_or_followed_by_bytes_are_refused() -> Outcome {
     let body = body_of(facts()?)?;
-    for length in 2..body.len() {
+    for length in 0..body.len() {
         assert!(facts_of(&body[..length]).is_err(), "{length}");
     }
 
     let deep = [vec![ARRAY_OF_ONE; 100_000], vec![NIL]].concat();
-    assert!(facts_of(&with_field(&body, "", "new", &deep)?).is_err());
+    assert!(facts_of(&with_field(&body, "facts", "new", &deep)?).is_err());
     assert!(facts_of(&[&body[..], &[NIL]].concat()).is_err());
     Ok(())
 }
@@ -172,16 +172,50 @@ fn facts() -> Outcome<NodeFacts> {
     })
 }
 
-/// The frame of a node's facts, without its length.
-fn body_of(facts: NodeFacts) -> Outcome<Vec<u8>> {
-    Ok(encode(&NodeMessage::Facts(Box::new(facts)))?.split_off(4))
+#[test]
+fn instructions_skip_an_unknown_field_and_are_refused_whole_for_an_unreadable_one() -> Outcome {
+    let sent = CoordinatorMessage::Instructions { position: 7, instructions: Box::default() };
+    let plain = unpacked(&sent)?;
+
+    let newer = with_field(&plain, "instructions", "curfew", &[NIL])?;
+    assert_eq!(from_plain::<CoordinatorMessage>(&newer)?, sent);
+    let unreadable = replaced(
+        &plain,
+        &[string("catalogue"), vec![0x90]].concat(),
+        &[string("catalogue"), vec![7]].concat(),
+    )?;
+    assert!(from_plain::<CoordinatorMessage>(&unreadable).is_err());
+    Ok(())
 }
 
-fn facts_of(body: &[u8]) -> Outcome<NodeFacts> {
-    match decode_body(body)? {
-        NodeMessage::Facts(facts) => Ok(*facts),
-        other => Err(format!("no facts: {other:?}").into()),
+#[test]
+fn a_small_frame_that_unpacks_beyond_the_limit_is_refused() {
+    let error = from_plain::<NodeMessage>(&vec![NIL; 4 * limits::CONTROL_MESSAGE_BYTES]).unwrap_err();
+    assert_matches!(error.downcast_ref(), Some(WireError::TooLong { .. }));
+}
+
+/// The named fields of a report with these facts.
+fn body_of(facts: NodeFacts) -> Outcome<Vec<u8>> {
+    unpacked(&NodeMessage::Report(Box::new(Report { facts, ..Report::default() })))
+}
+
+fn facts_of(plain: &[u8]) -> Outcome<NodeFacts> {
+    match from_plain(plain)? {
+        NodeMessage::Report(report) => Ok(report.facts),
+        other => Err(format!("no report: {other:?}").into()),
     }
+}
+
+fn unpacked(message: &impl Message) -> Outcome<Vec<u8>> {
+    let mut plain = Vec::new();
+    DeflateDecoder::new(&encode(message)?[pomona_wire::HEADER_BYTES..]).read_to_end(&mut plain)?;
+    Ok(plain)
+}
+
+fn from_plain<M: Message>(plain: &[u8]) -> Outcome<M> {
+    let mut encoder = DeflateEncoder::new(vec![M::KIND, M::VERSION], Compression::fast());
+    encoder.write_all(plain)?;
+    Ok(decode_body(&encoder.finish()?)?)
 }
 
 fn request() -> Outcome<Request> {

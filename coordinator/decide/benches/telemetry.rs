@@ -10,7 +10,7 @@ use pomona_common::machine::conditions::{Conditions, Rail, Supply};
 use pomona_common::machine::report::{
     ClassReport, EngineReport, LoadedModel, MachineReport, NodeReport, ProcessReport, REPORT_VERSION,
 };
-use pomona_common::protocol::control::NodeMessage;
+use pomona_common::protocol::control::{NodeMessage, Report};
 use pomona_common::unit::{Bytes, Percent, Reading, Watts};
 use pomona_common::{Class, Histogram, NodeId};
 use pomona_decide::Telemetry;
@@ -92,7 +92,9 @@ fn main() {
     let bytes = full.bytes();
     drop(full);
 
-    let frame = pomona_wire::encode(&NodeMessage::Report(Box::new(report))).unwrap();
+    let frame =
+        pomona_wire::encode(&NodeMessage::Report(Box::new(Report { readings: report, ..Report::default() })))
+            .unwrap();
     let mut telemetry = Telemetry::new(NODES as usize);
     let mut seconds = Vec::new();
     for now_s in 0..SECONDS {
@@ -100,7 +102,7 @@ fn main() {
         for node in 0..NODES {
             let message: NodeMessage = pomona_wire::decode_body(&frame[4..]).unwrap();
             let NodeMessage::Report(mut report) = message else { unreachable!("a report was encoded") };
-            telemetry.ingest(now_s, NodeId::from_bits(node), &mut report);
+            telemetry.ingest(now_s, NodeId::from_bits(node), &mut report.readings);
         }
         seconds.push(began.elapsed().as_secs_f64());
     }

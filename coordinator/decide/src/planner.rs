@@ -2,7 +2,7 @@
 //! reason for every move and for every unplaced model.
 //!
 //! Each plan builds on the previous plan: a node keeps a model while it may, and no stronger [`Claim`] wants the
-//! memory. Scores only decide where a replica is added or which surplus replica is removed. So the same inventory gives
+//! memory. Scores only decide where a replica is added or which excess replica is removed. So the same inventory gives
 //! the same plan, and planning again changes nothing. Disconnected nodes keep their assignments.
 //!
 //! | term | meaning |
@@ -135,7 +135,7 @@ impl<'a> Planning<'a> {
         if want.reason == Reason::Requested {
             // Add before removing: old replicas are unloaded only once enough others are loaded.
             self.let_go(model, &want.policy);
-            self.remove_surplus(model, &want.policy);
+            self.remove_excess(model, &want.policy);
         }
 
         // By then a model has been offered every node that stores it.

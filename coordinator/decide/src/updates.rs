@@ -37,8 +37,6 @@ pub enum HolderStage {
     /// It may still get there: copies are retried.
     Blocked(String),
     Failed(String),
-    /// It cannot open the version, and would go on serving the base under a fine-tune's name. The update waits for it.
-    TooOld,
 }
 
 /// An order to copy a model's next version.
@@ -109,9 +107,7 @@ impl<'a> Updates<'a> {
                 && !self.awaits_operator(*id, node, &proposed.record);
             let spares_battery =
                 self.state.nodes.get(id).is_some_and(|record| node.spares_battery(record.role));
-            if node.is_too_old_for(&proposed.record) && node.stored.iter().any(|own| own.name == *model) {
-                holders.insert(*id, HolderStage::TooOld);
-            } else if is_holder {
+            if is_holder {
                 let awaits_mains = spares_battery && !has_proposed(node);
                 holders.insert(*id, if awaits_mains { HolderStage::AwaitsMains } else { stage_of(node) });
             }
@@ -146,7 +142,6 @@ impl<'a> Updates<'a> {
         let is_ready = |stage: &HolderStage| *stage == HolderStage::Ready;
         let is_shared_ready = holders.iter().any(|(id, stage)| is_ready(stage) && !self.is_personal(*id));
         let is_awaited = |(id, stage): (&NodeId, &HolderStage)| match stage {
-            HolderStage::TooOld => true,
             // A laptop on slow Wi-Fi keeps its own version until the copy has arrived.
             _ if is_shared_ready && self.is_personal(*id) => false,
             HolderStage::Copying | HolderStage::Loading | HolderStage::Blocked(_) => true,
@@ -219,7 +214,7 @@ impl<'a> Updates<'a> {
         if (is_rented && self.state.clouds.is_private(&record.name)) || lacks_disk(node, record) {
             return None;
         }
-        if self.awaits_operator(id, node, record) || node.is_too_old_for(record) {
+        if self.awaits_operator(id, node, record) {
             return None;
         }
         let serves = |other: &NodeInventory| {

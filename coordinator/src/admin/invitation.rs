@@ -83,7 +83,7 @@ async fn target(
         origin: origin.to_owned(),
         model: if has_alias { DEFAULT_ALIAS.to_owned() } else { model.name.to_string() },
         context,
-        has_vision: pomona_api::sees(backend, &model).await,
+        has_vision: pomona_api::sees(backend, &model),
     })
 }
 

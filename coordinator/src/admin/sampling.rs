@@ -29,7 +29,7 @@ async fn show(admin: AdminCaller, []: [String; 0], (): ()) -> Result<Overrides, 
 async fn of_model(admin: AdminCaller, [model]: [String; 1], (): ()) -> Result<ModelSampling, AdminError> {
     let state = current(&admin).await?;
     let record = sampled_model(&state, &model.parse().map_err(bad_request)?)?;
-    let reported = admin.backend.own_sampling(record).await;
+    let reported = admin.backend.settings(record).map(|settings| settings.sampling);
     let overrides = SamplingOverrides::of(state.sampling.current(), &record.name);
     let reasoning_effort = SamplingOverrides::effort_of(state.sampling.current(), &record.name);
     Ok(ModelSampling { reasoning_effort, ..model_sampling(record.name.clone(), overrides, reported) })

@@ -22,11 +22,11 @@ use pomona_raft::Replica;
 use super::{AdminCaller, AdminError, Routes, coordinators, last_copies};
 use crate::coordinators::address::reachable;
 use crate::nodes::inventory::inventory;
-use crate::nodes::rented::is_of_team;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::status::{nodes, unavailable};
 use crate::nodes::{private_names, unpublished};
 use endings::KeyUses;
+use pomona_decide::is_of_team;
 
 pub(super) fn routes() -> Routes {
     let uses = KeyUses::default();
@@ -196,7 +196,7 @@ fn fingerprint(admin: &super::Admin, model: &ModelRecord) -> Option<String> {
     let reported = admin.backend.sessions.all().into_values().filter_map(|node| {
         let snapshot = node.snapshot();
         let own = snapshot.stored_as(&model.name).filter(|own| own.digests == model.digests)?;
-        Some((own.created_s, snapshot.facts.fingerprints.get(&model.name)?.clone()))
+        Some((own.created_s, snapshot.store.fingerprints.get(&model.name)?.clone()))
     });
     reported.max().map(|(_, fingerprint)| fingerprint)
 }

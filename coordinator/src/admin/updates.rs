@@ -2,7 +2,6 @@
 
 use pomona_admin::models::{self as api, NodeProgress, Stage, UpdateProgress};
 use pomona_common::{ModelName, NodeId};
-use pomona_decide::planner::Rejected;
 use pomona_decide::updates::HolderStage;
 
 use super::pulls::{copying_stage, waiting_stage};
@@ -49,9 +48,6 @@ fn stage(admin: &Admin, node: NodeId, model: &ModelName, holder: HolderStage) ->
         HolderStage::Loading => Stage::Loading { done: 0, total: 0 },
         HolderStage::Ready => Stage::Ready,
         HolderStage::Blocked(reason) => waiting().unwrap_or(Stage::Blocked { reason }),
-        HolderStage::TooOld => {
-            Stage::Blocked { reason: format!("{}, or give the fine-tune another --name", Rejected::TooOld) }
-        }
         HolderStage::Failed(reason) => Stage::Failed { reason },
     }
 }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::AdminCaller;
 use crate::coordinators::raft_link;
-use crate::nodes::rented::is_of_team;
 use crate::nodes::snapshot::Snapshot;
+use pomona_decide::is_of_team;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

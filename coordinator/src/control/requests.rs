@@ -41,8 +41,6 @@ fn class_of(request: &StreamRequest) -> Class {
         StreamRequest::Run(request) => request.class,
         StreamRequest::Spill(ask) => ask.class,
         StreamRequest::FetchText(_)
-        | StreamRequest::FetchSampling(_)
-        | StreamRequest::FetchVision(_)
         | StreamRequest::Admin(_)
         | StreamRequest::Batch(_)
         | StreamRequest::FetchUsage(_)
@@ -96,10 +94,7 @@ impl Requests {
         if let Some(failure) = refusal {
             return refuse(&request, failure, (send, receive)).await;
         }
-        let is_fetch = matches!(
-            request,
-            StreamRequest::FetchText(_) | StreamRequest::FetchSampling(_) | StreamRequest::FetchVision(_)
-        );
+        let is_fetch = matches!(request, StreamRequest::FetchText(_));
         let answer = self.answer(request, (send, receive));
         let outcome =
             if is_fetch { tokio::time::timeout(FETCH_TIMEOUT, answer).await } else { Ok(answer.await) };
@@ -179,8 +174,6 @@ impl Requests {
             | StreamRequest::Blob(_)
             | StreamRequest::ExpectKv(_) => Ok(()),
             StreamRequest::FetchText(model) => self.send_text(&model, send).await,
-            StreamRequest::FetchSampling(model) => self.send_sampling(&model, send).await,
-            StreamRequest::FetchVision(model) => self.send_vision(&model, send).await,
         }
     }
 
@@ -229,18 +222,6 @@ impl Requests {
         send.send_bytes(&json).await?;
         send.finish();
         Ok(())
-    }
-
-    async fn send_sampling(&self, model: &ModelName, send: FrameSender) -> Result<(), LinkError> {
-        match self.backend.own_sampling(&self.record(model)?).await {
-            Some(defaults) => pomona_dispatch::send_last(send, &defaults).await,
-            None => Err(LinkError::Closed(format!("no node sent the sampling defaults of `{model}`"))),
-        }
-    }
-
-    async fn send_vision(&self, model: &ModelName, send: FrameSender) -> Result<(), LinkError> {
-        let answer = self.backend.known_vision(&self.record(model)?).await;
-        pomona_dispatch::send_last(send, &answer).await
     }
 
     /// Like [`check`](Self::check), for a model that takes text: the other fields must agree with the text request.

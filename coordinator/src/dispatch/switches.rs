@@ -91,7 +91,7 @@ impl Dispatcher {
         }
         match tokio::time::timeout(MAJORITY_TIMEOUT, self.replica.read()).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(pomona_dispatch::unplanned(model)),
+            Ok(Err(_)) | Err(_) => Err(Failure::unplanned(model)),
         }
     }
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use pomona_api::{
-    Access, Backend, ClusterHealth, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache,
-    Suspension, TextCache, UsageLog, VisionCache,
+    Access, Backend, ClusterHealth, ErrorReply, GenerationStream, IngressStats, Reported, Suspension,
+    TextCache, UsageLog,
 };
 use pomona_clocks::wall_s;
 use pomona_cluster_config::Config;
@@ -17,11 +17,11 @@ use pomona_common::policy::spending::IngressId;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
+use pomona_common::version_settings::VersionSettings;
 use pomona_common::{
     Aliases, Class, Effort, Failure, LengthRefusals, ModelName, ModelRecord, NodeId, Request,
     SamplingDefaults, SamplingOverrides, Slo, TextRequest, Truncation,
 };
-use pomona_dispatch::VisionAnswer;
 use pomona_raft::Replica;
 use pomona_text::ModelText;
 use tracing::Instrument;
@@ -35,7 +35,7 @@ use crate::dispatch::clouds::Clouds;
 use crate::endpoint::router_slot::{AdminService, RouterSlot};
 use crate::nodes::connected::Connected;
 use crate::nodes::sessions::Sessions;
-use crate::nodes::{health, readiness, rented, status};
+use crate::nodes::{health, readiness, status};
 
 /// Longest wait for a node's report that it has promoted a model's next version.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,8 +55,6 @@ pub(crate) struct CoordinatorBackend {
     pub(crate) clouds: Arc<Clouds>,
     pub(crate) dispatcher: Dispatcher,
     texts: TextCache,
-    own_sampling: SamplingCache,
-    visions: VisionCache,
     ingress_stats: Arc<IngressStats>,
     access: Access,
     usage: UsageLog,
@@ -90,8 +88,6 @@ impl CoordinatorBackend {
             duplicate_refusal,
             sessions,
             texts: TextCache::default(),
-            own_sampling: SamplingCache::default(),
-            visions: VisionCache::default(),
             ingress_stats,
             access,
             usage,
@@ -193,35 +189,6 @@ impl CoordinatorBackend {
         refusals.0.retain(|model, _| state.catalogue.contains_key(model));
         self.ingress_stats.learn_length_refusals(refusals.made_by(&state.node_name(node)));
     }
-
-    /// Asks the nodes that store a model how it takes images, unless that is known.
-    pub(crate) async fn known_vision(&self, model: &ModelRecord) -> VisionAnswer {
-        if let Some(known) = self.visions.known(model) {
-            return Ok(known);
-        }
-        let state = self.replica.known();
-        let mut holders = self.holders(model);
-        let unanswered = || Failure::vision_unknown(&model.name);
-        if holders.is_empty() {
-            // Not remembered as a failure: a node may connect in the next moment.
-            return Err(unanswered());
-        }
-        // No digest covers the answer, so the team's word counts first. A silent node would use up a listing's timeout.
-        holders.sort_by_cached_key(|(connected, _)| {
-            let node = connected.session.peer().role.node();
-            let is_of_team = node.is_some_and(|node| rented::is_of_team(&state, node));
-            (!is_of_team, connected.report_age().is_late())
-        });
-        let fetch = async {
-            for (connected, name) in &holders {
-                if let Some(Ok(vision)) = pomona_dispatch::fetch_vision(&connected.session, name).await {
-                    return Some(vision);
-                }
-            }
-            None
-        };
-        self.visions.get(model, fetch).await.ok_or_else(unanswered)
-    }
 }
 
 impl Backend for CoordinatorBackend {
@@ -287,31 +254,8 @@ impl Backend for CoordinatorBackend {
         SamplingOverrides::of(self.replica.known().sampling.current(), model)
     }
 
-    async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
-        if let Some(known) = self.own_sampling.known(model) {
-            return Some(known);
-        }
-        let holders = self.holders(model);
-        let fetch = async {
-            for (connected, name) in &holders {
-                let fetched = pomona_dispatch::fetch_sampling(&connected.session, name).await;
-                if fetched.is_some() {
-                    return fetched;
-                }
-            }
-            None
-        };
-        if holders.is_empty() {
-            // Not remembered as a failure: a node may connect in the next moment.
-
-            None
-        } else {
-            self.own_sampling.get(model, fetch).await
-        }
-    }
-
-    async fn vision(&self, model: &ModelRecord) -> VisionAnswer {
-        self.known_vision(model).await
+    fn settings(&self, model: &ModelRecord) -> Option<VersionSettings> {
+        self.sessions.settings_of(&self.replica.known(), model)
     }
 
     async fn generate(

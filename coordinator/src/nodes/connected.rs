@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use pomona_common::machine::report::{NodeReport, REPORT_LAG};
+use pomona_common::machine::report::REPORT_LAG;
+use pomona_common::protocol::control::{Hello, Report};
 use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::kv_permit::KvRequest;
-use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{CacheScope, Class, MachineRole, ModelName, ModelRecord, Request, limits};
+use pomona_common::{CacheScope, Class, MachineRole, ModelName, NodeId, Request, limits};
 use pomona_decide::dispatch::{InFlightRequests, RequestKind};
 use pomona_decide::{Presence, Vitals, presence};
 use pomona_link::Session;
@@ -28,13 +28,6 @@ const MAX_RECENT_ENDS: usize = 64;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Hello {
-    pub(crate) name: String,
-    pub(crate) version: String,
-    pub(crate) instance: u64,
-    pub(crate) models: Vec<ModelRecord>,
-}
-
 #[derive(Debug)]
 pub(crate) struct Connected {
     pub(crate) session: Session,
@@ -42,6 +35,8 @@ pub(crate) struct Connected {
     pub(crate) version: String,
     /// Random number of its process.
     pub(crate) instance: u64,
+    /// The chip that its hello named. Its reports have the final word.
+    pub(crate) chip: String,
     pub(crate) since: Instant,
     /// Notified when another node needs its weights through this coordinator.
     pub(crate) give: tokio::sync::Notify,
@@ -63,12 +58,15 @@ struct SoftState {
 impl Connected {
     pub(crate) fn new(session: Session, hello: Hello) -> Self {
         let mut snapshot = Snapshot::default();
-        snapshot.set_stored(hello.models);
+        (snapshot.configured, snapshot.slept_ms) = (hello.configured, hello.slept_ms);
+        snapshot.weights_port = hello.weights_port;
+        snapshot.set_store(hello.store);
         Self {
             session,
             name: hello.name.chars().take(limits::NODE_NAME_CHARS).collect(),
             version: hello.version,
             instance: hello.instance,
+            chip: hello.chip,
             since: Instant::now(),
             give: tokio::sync::Notify::new(),
             kill_in: watch::Sender::default(),
@@ -87,16 +85,17 @@ impl Connected {
     }
 
     /// As [`Snapshot::set_report`], and notes which requests the report can know of.
-    pub(crate) fn set_report(&self, report: NodeReport) -> bool {
-        let SoftState { snapshot, in_flight, .. } = &mut *self.soft();
-        in_flight.note_report();
-        Arc::make_mut(snapshot).set_report(report)
-    }
-
-    pub(crate) fn set_facts(&self, facts: NodeFacts) {
-        let kill_in = facts.illness.and_then(Illness::kill_in);
-        self.snapshot_mut().set_facts(facts);
+    pub(crate) fn set_report(&self, node: NodeId, report: Report) -> bool {
+        let kill_in = report.facts.illness.and_then(Illness::kill_in);
+        let has_news = {
+            let SoftState { snapshot, in_flight, .. } = &mut *self.soft();
+            if snapshot.is_new(&report.readings) {
+                in_flight.note_report();
+            }
+            Arc::make_mut(snapshot).set_report(node, report)
+        };
         self.kill_in.send_if_modified(|known| std::mem::replace(known, kill_in) != kill_in);
+        has_news
     }
 
     pub(crate) fn is_engine_silent(&self) -> bool {
@@ -118,10 +117,6 @@ impl Connected {
     /// Requests from this coordinator that run there.
     pub(crate) fn in_flight(&self) -> InFlightRequests {
         self.soft().in_flight
-    }
-
-    pub(crate) fn set_stored(&self, models: Vec<ModelRecord>) {
-        self.snapshot_mut().set_stored(models);
     }
 
     /// Sends a request whose answer is the rest of its stream. The error completes a sentence about the node.

@@ -10,9 +10,9 @@ use pomona_decide::planner::{Rejected, policy_allows_copy};
 
 use crate::nodes::connected::Connected;
 use crate::nodes::order_book::{Obstacle, Order, Requester, Sources};
-use crate::nodes::rented::may_dial;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::wanted_copies::{Receiver, listed_name};
+use pomona_decide::may_dial;
 
 /// The orders and cancellations that a node has not been sent yet.
 pub(crate) fn unsent(
@@ -103,7 +103,10 @@ fn absent_holders(state: &ClusterState, sessions: &Sessions, order: &Order) -> V
 
     let model = listed_name(&order.record);
     let gives = |node: &Connected| {
-        node.gives_through() && node.snapshot().find(&model, &order.record.digests).is_some()
+        let snapshot = node.snapshot();
+        node.gives_through()
+            && snapshot.can_read(&model)
+            && snapshot.find(&model, &order.record.digests).is_some()
     };
     if present.values().any(|node| gives(node)) {
         return Vec::new();

@@ -24,7 +24,7 @@ fn node_inventory(sessions: &Sessions, id: NodeId, connected: &Connected) -> Opt
         facts: &snapshot.facts,
         capacity: snapshot.capacity.as_deref(),
         stored: &snapshot.stored,
-        versions: &snapshot.versions,
+        store: &snapshot.store,
         removed: &snapshot.removed,
         progress: &snapshot.progress,
         disk_free: snapshot.disk_free,
@@ -100,8 +100,7 @@ impl Usage {
                 let initial = if known.contains(&id) { 0 } else { loaded.tokens };
                 let before = self.tokens.get(&key).copied().unwrap_or(initial);
                 let is_used = loaded.running > 0 || loaded.waiting > 0 || loaded.tokens > before;
-                // A node's facts are at least as new as its report.
-                let usage = snapshot.facts.uses.as_ref().and_then(|uses| uses.get(name));
+                let usage = snapshot.facts.uses.get(name);
                 if is_used && usage.is_some_and(ModelUse::is_demand) {
                     self.used_s.insert(name.clone(), now_s);
                 }

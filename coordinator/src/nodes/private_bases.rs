@@ -6,9 +6,9 @@ use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::{AuditRecord, Audited, ClusterState, Command};
 
 use crate::nodes::operators::is_operator;
-use crate::nodes::rented::is_of_team;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::snapshot::Snapshot;
+use pomona_decide::is_of_team;
 
 /// The fine-tunes of private models, each with its base, whose weights it contains.
 pub(crate) fn fine_tunes(state: &ClusterState, sessions: &Sessions) -> Vec<(ModelName, ModelName)> {
@@ -27,7 +27,7 @@ pub(crate) fn possible_fine_tunes(
     };
     let nodes = sessions.all().into_iter().filter(|(node, _)| is_of_team(state, *node));
     let known =
-        BTreeMap::from_iter(nodes.flat_map(|(_, connected)| connected.snapshot().facts.bases.clone()));
+        BTreeMap::from_iter(nodes.flat_map(|(_, connected)| connected.snapshot().store.bases.clone()));
     let may_contain = |tuned: &&ModelRecord| match known.get(&tuned.digests.weights) {
         Some(weights) => *weights == base.digests.weights,
         None => {
@@ -41,9 +41,9 @@ pub(crate) fn possible_fine_tunes(
 
 /// A version that the catalogue lacks counts only on an operator's machine, which may make it the catalogue's.
 fn stored_fine_tunes(state: &ClusterState, node: NodeId, snapshot: &Snapshot) -> Vec<(ModelName, ModelName)> {
-    let next = snapshot.versions.values().filter_map(|versions| Some(&versions.next.as_ref()?.record));
+    let next = snapshot.store.versions.values().filter_map(|versions| Some(&versions.next.as_ref()?.record));
     let with_base = |record: &ModelRecord| {
-        let base = private_model_with(state, snapshot.facts.bases.get(&record.digests.weights)?)?;
+        let base = private_model_with(state, snapshot.store.bases.get(&record.digests.weights)?)?;
         let counts = state.catalogue.get(&record.name)?.digests == record.digests || is_operator(state, node);
         (counts && *base != record.name).then(|| (record.name.clone(), base.clone()))
     };

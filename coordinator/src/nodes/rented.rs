@@ -8,32 +8,9 @@ use std::collections::BTreeSet;
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::protocol::stream_request::StreamRequest;
-use pomona_common::{Failure, ModelName, NodeId, Pools};
-use pomona_decide::ClusterState;
+use pomona_common::{Failure, ModelName, NodeId};
+use pomona_decide::{ClusterState, may_know};
 use pomona_keys::Denied;
-
-/// A node that is not known here yet could be rented.
-pub(crate) fn is_of_team(state: &ClusterState, node: NodeId) -> bool {
-    state.nodes.contains_key(&node) && !state.is_rented(node)
-}
-
-/// Whether a node may learn anything of a model, or of its next version.
-pub(crate) fn may_know(state: &ClusterState, node: NodeId, model: &ModelName) -> bool {
-    let updated = model.next_version_of();
-    state.reaches(updated.as_ref().unwrap_or(model), &Pools::default(), node)
-}
-
-/// The models that a node must not learn of.
-pub(crate) fn hidden_models(state: &ClusterState, node: NodeId) -> BTreeSet<ModelName> {
-    let private = state.clouds.private.iter();
-    private.filter(|model| !may_know(state, node, model)).cloned().collect()
-}
-
-/// Whether `asker` may connect to `holder` for weights and KV. A node sends any model to a peer that it admits, so
-/// while a model is private, rented nodes get the team's through the relay, which checks each name.
-pub(crate) fn may_dial(state: &ClusterState, asker: NodeId, holder: NodeId) -> bool {
-    state.clouds.private.is_empty() || !state.is_rented(asker) || state.is_rented(holder)
-}
 
 /// Why a node's request is refused, if it is. `needs_keys` says whether this coordinator requires API keys,
 /// and `not_public` names the models that are closed to the node's endpoint.
@@ -68,9 +45,7 @@ fn work_of(request: &StreamRequest) -> Option<(&ModelName, bool)> {
             Some((&request.model, request.cache_salt != 0 || text_has_key))
         }
         StreamRequest::Spill(text) => Some((&text.model, text.key.is_some())),
-        StreamRequest::FetchText(model)
-        | StreamRequest::FetchSampling(model)
-        | StreamRequest::FetchVision(model) => Some((model, false)),
+        StreamRequest::FetchText(model) => Some((model, false)),
         // Their handlers check the node's role.
         StreamRequest::Admin(_) | StreamRequest::Batch(_) | StreamRequest::PermitKv(_) => None,
         // Only nodes answer these.

@@ -6,9 +6,10 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::join::duplicate_message;
-use pomona_common::{KeyPrint, ModelName, NodeId, limits};
-use pomona_decide::TeamOffer;
+use pomona_common::version_settings::VersionSettings;
+use pomona_common::{KeyPrint, ModelName, ModelRecord, NodeId, limits};
 use pomona_decide::copy_sources::CopyWait;
+use pomona_decide::{ClusterState, TeamOffer};
 use pomona_link::{CloseCode, LinkError};
 use pomona_raft::Replica;
 
@@ -18,6 +19,7 @@ use crate::activity::telemetry::Collector;
 use crate::nodes::connected::Connected;
 use crate::nodes::copy_orders::{LastCopyOrders, VersionOrders};
 use crate::nodes::order_book::{OrderBook, Requester};
+use crate::nodes::version_settings::KnownSettings;
 use crate::outdated::Outdated;
 
 #[derive(Debug, Default)]
@@ -28,6 +30,8 @@ pub(crate) struct Sessions {
     outdated: Mutex<Outdated<NodeId>>,
     /// Cached, because every session reads it after each message.
     offer: Mutex<Arc<TeamOffer>>,
+    /// Locked before the sessions.
+    settings: Mutex<KnownSettings>,
     /// The latest verdict and its log index, until the offer changes.
     pub(super) team_readiness: Mutex<Option<(u64, bool)>>,
     /// History of the nodes' reports.
@@ -135,6 +139,23 @@ impl Sessions {
         self.offer.lock().clone()
     }
 
+    /// The settings of a listed version of a model; `None` until a holder has told them.
+    pub(crate) fn settings_of(&self, state: &ClusterState, model: &ModelRecord) -> Option<VersionSettings> {
+        let mut known = self.settings.lock();
+        if known.reviewed_at < Some(state.recent.index()) {
+            let snapshots = Vec::from_iter(self.all().into_iter().map(|(id, node)| (id, node.snapshot())));
+            known.review(state, snapshots.iter().map(|(id, node)| (*id, &*node.store)));
+        }
+        known.get(model)
+    }
+
+    /// Follows a new listing of a node's store.
+    pub(crate) fn on_store_changed(&self) {
+        self.settings.lock().reviewed_at = None;
+        self.update_offer();
+        self.changed.notify_one();
+    }
+
     /// Recomputes the offer after a change of a node's store, loaded models, contexts or audience, or of the nodes.
     pub(crate) fn update_offer(&self) {
         // Held throughout, so that an older result cannot replace a newer one.
@@ -231,17 +252,17 @@ impl Drop for Registered<'_> {
 mod tests {
     use std::time::Duration;
 
+    use pomona_common::protocol::control::Hello;
     use pomona_link::{Purpose, Role, Session};
 
     use super::*;
-    use crate::nodes::connected::Hello;
     use crate::test_port::Port;
 
     const NODE: NodeId = NodeId::from_bits(1);
 
     async fn process(port: &Port, instance: u64, heard: Instant) -> (Session, Arc<Connected>) {
         let (own, accepted) = port.connect(Role::Node(NODE), Purpose::Control).await;
-        let hello = Hello { name: "mini".into(), version: String::new(), instance, models: Vec::new() };
+        let hello = Hello { name: "mini".into(), instance, ..Hello::default() };
         let mut connected = Connected::new(accepted, hello);
         connected.since = heard;
         (own, Arc::new(connected))

@@ -1,4 +1,4 @@
-//! What a node has reported in its session. A node's program may be old or not trusted, so values with no bound of
+//! What a node has reported in its session. A node's program may not be trusted, so values with no bound of
 //! their own come in through setters that limit them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,25 +11,30 @@ use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::plausible::{keep_plausible_capacity, keep_short};
 use pomona_common::machine::report::{ModelProgress, NodeReport};
 use pomona_common::machine::speed::ModelSpeeds;
-use pomona_common::model_versions::{ModelVersions, TestLoad};
+use pomona_common::model_versions::TestLoad;
 use pomona_common::policy::spending::Batch;
+use pomona_common::protocol::control::Report;
 use pomona_common::protocol::folder_problem::{FolderProblem, plausible_text};
 use pomona_common::protocol::node_facts::{MAX_BUSIEST_CALLERS, NodeFacts};
 use pomona_common::protocol::selftest_problem::SelftestProblem;
+use pomona_common::protocol::store_listing::StoreListing;
+use pomona_common::vision::VisionSpec;
 use pomona_common::{
-    Audience, Class, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, Request, limits,
+    Audience, Class, Failure, KnobSet, ModelDigests, ModelName, ModelRecord, NodeId, Request, limits,
 };
+use pomona_decide::ClusterState;
 use pomona_decide::dispatch::{PEOPLE_MEMORY, shows_people};
 
 const MAX_PROGRESS_ENTRIES: usize = 16;
 /// Twice a SHA-256 in hex.
 const MAX_DIGEST_CHARS: usize = 128;
 
-/// The latest message of each kind. `None` is what the node has not reported.
+/// The node's hello, and its latest report and store. `None` is what the node has not reported.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Snapshot {
+    pub(crate) store: Arc<StoreListing>,
+    /// The versions in `store` that serve.
     pub(crate) stored: Vec<ModelRecord>,
-    pub(crate) versions: BTreeMap<ModelName, ModelVersions>,
     /// Models that left its store during this session.
     pub(crate) removed: BTreeSet<ModelName>,
     pub(crate) report: Option<Arc<NodeReport>>,
@@ -91,7 +96,7 @@ impl Snapshot {
 
     /// Whether the node can read the files of a listed model.
     pub(crate) fn can_read(&self, model: &ModelName) -> bool {
-        self.facts.folder_problem.is_none() && !self.facts.unreadable.contains(model)
+        self.store.can_read(model)
     }
 
     /// Whether the node has a readable copy of this version.
@@ -101,7 +106,7 @@ impl Snapshot {
 
     /// The name under which it has a version of a model, and the digest of that version's files.
     pub(crate) fn find(&self, model: &ModelName, digests: &ModelDigests) -> Option<(ModelName, String)> {
-        let Some(versions) = self.versions.get(model) else {
+        let Some(versions) = self.store.versions.get(model) else {
             let is_stored = self.stored.iter().any(|own| own.name == *model && own.digests == *digests);
             return is_stored.then(|| (model.clone(), String::new()));
         };
@@ -114,7 +119,7 @@ impl Snapshot {
 
     /// Whether it can answer only from other versions of a model. A next version counts once its test load has passed.
     pub(crate) fn lacks_version(&self, model: &ModelName, digests: &ModelDigests) -> bool {
-        let versions = self.versions.get(model);
+        let versions = self.store.versions.get(model);
         let is_next_usable = versions.is_some_and(|versions| versions.test_load == Some(TestLoad::Passed));
         let has_version = self.find(model, digests).is_some_and(|(name, _)| name == *model || is_next_usable);
         self.stored_as(model).is_some() && !has_version
@@ -144,33 +149,54 @@ impl Snapshot {
         self.report.as_ref().is_some_and(|report| report.failed.contains(model))
     }
 
-    pub(super) fn set_stored(&mut self, mut models: Vec<ModelRecord>) {
-        models.truncate(limits::MODELS);
-        models.retain(ModelRecord::is_plausible);
-        let before = std::mem::replace(&mut self.stored, models).into_iter().map(|record| record.name);
-        let known = before.chain(std::mem::take(&mut self.removed));
+    /// The loaded models whose version an update has replaced.
+    pub(crate) fn old_versions(&self, state: &ClusterState) -> Vec<ModelName> {
+        let is_old = |model: &&ModelName| {
+            self.stored_as(model).is_some_and(|own| state.is_replaced(model, &own.digests))
+                && state.catalogue.get(model).is_some_and(|listed| self.lacks_version(model, &listed.digests))
+        };
+        self.report.iter().flat_map(|report| loaded(report)).filter(is_old).cloned().collect()
+    }
+
+    pub(crate) fn set_store(&mut self, mut store: StoreListing) {
+        keep_plausible_store(&mut store);
+        let before = std::mem::replace(&mut self.stored, store.models().cloned().collect());
+        let known = before.into_iter().map(|record| record.name).chain(std::mem::take(&mut self.removed));
         self.removed = known.filter(|name| self.stored_as(name).is_none()).take(limits::MODELS).collect();
+        self.store = Arc::new(store);
     }
 
-    pub(crate) fn set_versions(&mut self, model: ModelName, versions: ModelVersions) {
-        self.versions.remove(&model);
-        let is_its_own = versions.iter().all(|version| version.record.name == model);
-        if versions != ModelVersions::default()
-            && is_its_own
-            && versions.is_plausible()
-            && self.versions.len() < limits::MODELS
-        {
-            self.versions.insert(model, versions);
-        }
+    /// Whether these are other readings than the last. Repeated ones say nothing of the requests that were sent since.
+    pub(crate) fn is_new(&self, readings: &NodeReport) -> bool {
+        self.report.as_ref().is_none_or(|known| known.sequence != readings.sequence)
     }
 
-    /// Returns whether the report is the first of this session, or has other loaded models or another obstacle.
-    pub(super) fn set_report(&mut self, report: NodeReport) -> bool {
+    /// Returns whether the planner or the team's offer has something new to consider.
+    pub(super) fn set_report(&mut self, node: NodeId, mut report: Report) -> bool {
+        let audience = Audience::of(node, report.declines);
+        let mut has_news = (self.audience, self.disk_free) != (audience, report.disk_free);
+        (self.audience, self.disk_free) = (audience, report.disk_free);
+        has_news |= self.set_capacity(report.capacity);
+        has_news |= self.is_new(&report.readings) && self.set_readings(report.readings);
+        self.set_facts(report.facts);
+
+        report.gate_counters.keep_plausible();
+        self.gate_counters = Some(Arc::new(report.gate_counters));
+        keep_short(&mut report.kill_causes);
+        self.kill_causes = report.kill_causes;
+        report.progress.truncate(MAX_PROGRESS_ENTRIES);
+        self.progress = report.progress;
+        self.speeds = Some(report.speeds);
+        self.model_speeds = report.model_speeds.into_iter().take(limits::MODELS).collect();
+        has_news
+    }
+
+    /// Returns whether the readings are the first of this session, or have other loaded models or another obstacle.
+    fn set_readings(&mut self, report: NodeReport) -> bool {
         let now = Instant::now();
         let stands = report.engine.as_ref().is_some_and(|engine| engine.standing() > 0);
         self.stands_since = stands.then(|| self.stands_since.unwrap_or(now));
         self.people_seen_at = shows_people(&report).then_some(now).or(self.people_seen_at);
-        self.progress.clear();
         self.reported_at = Some(now);
 
         let has_news = self
@@ -186,13 +212,12 @@ impl Snapshot {
         self.people_seen_at.is_some_and(|at| at.elapsed() < PEOPLE_MEMORY)
     }
 
-    /// `None` for a node on which such answers would keep their slots.
-    pub(crate) fn surplus_answers(&self, class: Class) -> Option<u32> {
-        Some(self.facts.surplus_answers.as_ref()?.get(&class).copied().unwrap_or(0))
+    pub(crate) fn surplus_answers(&self, class: Class) -> u32 {
+        self.facts.surplus_answers.get(&class).copied().unwrap_or(0)
     }
 
     /// Returns whether a usable context has changed.
-    pub(crate) fn set_capacity(&mut self, mut capacity: NodeCapacity) -> bool {
+    fn set_capacity(&mut self, mut capacity: NodeCapacity) -> bool {
         keep_plausible_capacity(&mut capacity);
         let before = self.capacity.as_ref().and_then(|before| before.engine.as_ref());
         let has_changed =
@@ -201,16 +226,7 @@ impl Snapshot {
         has_changed
     }
 
-    pub(crate) fn set_gate_counters(&mut self, mut gate_counters: GateCounters) {
-        gate_counters.keep_plausible();
-        self.gate_counters = Some(Arc::new(gate_counters));
-    }
-
-    pub(crate) fn set_model_speeds(&mut self, speeds: ModelSpeeds) {
-        self.model_speeds = speeds.into_iter().take(limits::MODELS).collect();
-    }
-
-    pub(super) fn set_facts(&mut self, mut facts: NodeFacts) {
+    fn set_facts(&mut self, mut facts: NodeFacts) {
         facts.prefills.truncate(MAX_PROGRESS_ENTRIES);
         facts.busiest_callers.truncate(MAX_BUSIEST_CALLERS);
         while facts.best_prefill_ms.len() > limits::FIRST_TOKENS {
@@ -220,42 +236,56 @@ impl Snapshot {
         for lengths in memory.iter_mut().map(|memory| &mut memory.lengths).chain([lengths]) {
             lengths.retain(|model, _| self.stored_as(model).is_some());
         }
-        facts.folder_problem.iter_mut().for_each(FolderProblem::keep_plausible);
         facts.selftest_problem.iter_mut().for_each(SelftestProblem::keep_plausible);
         facts.dormant.retain(|model| self.stored_as(model).is_some());
         facts.without_room_to_wake.retain(|model| facts.dormant.contains(model));
-        facts.hub_models.retain(|model| self.stored_as(model).is_some());
-        facts.fingerprints.retain(|model, fingerprint| {
-            let is_plain = fingerprint.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-            self.stored_as(model).is_some() && fingerprint.len() <= MAX_DIGEST_CHARS && is_plain
-        });
         facts.interrupted_copies = facts.interrupted_copies.into_iter().take(limits::MODELS).collect();
-        let digests = facts.unpublished.into_iter().filter(|digest| digest.len() <= MAX_DIGEST_CHARS);
-        facts.unpublished = digests.take(2 * limits::MODELS).collect();
         facts.keys_save_error = facts.keys_save_error.as_deref().map(plausible_text);
-        facts.unreadable.retain(|model| self.stored_as(model).is_some());
-        let is_short = |(own, base): &(String, String)| own.len().max(base.len()) <= MAX_DIGEST_CHARS;
-        facts.bases = facts.bases.into_iter().filter(is_short).take(2 * limits::MODELS).collect();
         if facts.keys_position != self.facts.keys_position {
             self.keys_position_since = Some(Instant::now());
         }
         self.facts = Arc::new(facts);
     }
 
-    pub(crate) fn set_progress(&mut self, mut progress: Vec<ModelProgress>) {
-        progress.truncate(MAX_PROGRESS_ENTRIES);
-        self.progress = progress;
-    }
-
-    pub(crate) fn set_kill_causes(&mut self, mut causes: BTreeMap<ModelName, String>) {
-        keep_short(&mut causes);
-        self.kill_causes = causes;
-    }
-
     pub(crate) fn set_spent(&mut self, mut batch: Batch) {
         batch.spent.truncate(limits::BATCH_ENTRIES);
         self.spent = Some((Instant::now(), batch));
     }
+}
+
+fn keep_plausible_store(store: &mut StoreListing) {
+    let StoreListing {
+        versions,
+        settings,
+        fingerprints,
+        hub_models,
+        unpublished,
+        bases,
+        unreadable,
+        folder_problem,
+    } = store;
+    versions
+        .retain(|model, own| own.is_plausible() && own.iter().all(|version| version.record.name == *model));
+    while versions.len() > limits::MODELS {
+        versions.pop_last();
+    }
+
+    settings.retain(|name, own| {
+        versions.contains_key(name.next_version_of().as_ref().unwrap_or(name))
+            && own.vision.as_ref().is_none_or(VisionSpec::is_valid)
+    });
+    fingerprints.retain(|model, fingerprint| {
+        let is_plain = fingerprint.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        versions.contains_key(model) && fingerprint.len() <= MAX_DIGEST_CHARS && is_plain
+    });
+    hub_models.retain(|model| versions.contains_key(model));
+    unreadable.retain(|model| versions.contains_key(model));
+    folder_problem.iter_mut().for_each(FolderProblem::keep_plausible);
+
+    let digests = std::mem::take(unpublished).into_iter().filter(|digest| digest.len() <= MAX_DIGEST_CHARS);
+    *unpublished = digests.take(2 * limits::MODELS).collect();
+    let is_short = |(own, base): &(String, String)| own.len().max(base.len()) <= MAX_DIGEST_CHARS;
+    *bases = std::mem::take(bases).into_iter().filter(is_short).take(2 * limits::MODELS).collect();
 }
 
 fn loaded(report: &NodeReport) -> impl Iterator<Item = &ModelName> {

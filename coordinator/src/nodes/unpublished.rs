@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use pomona_common::protocol::node_facts::NodeFacts;
+use pomona_common::protocol::store_listing::StoreListing;
 use pomona_common::{ModelName, NodeId, limits};
 use pomona_decide::planner::{is_unpublished, needs_operator};
 use pomona_decide::{ClusterState, Command};
 
 use crate::nodes::inventory::inventory;
 use crate::nodes::order_book::Requester;
-use crate::nodes::rented::{is_of_team, may_know};
 use crate::nodes::sessions::Sessions;
+use pomona_decide::{is_of_team, may_know};
 
 /// Whether a node may not copy a model, because that takes an operator's pull, and none runs here.
 pub(crate) fn awaits_operator(
@@ -46,10 +46,10 @@ pub(crate) fn not_public_on(state: &ClusterState, sessions: &Sessions, node: Nod
 }
 
 /// Remembers the marks that a node of the team has just reported.
-pub(crate) fn remember_marks(state: &ClusterState, sessions: &Sessions, node: NodeId, facts: &NodeFacts) {
+pub(crate) fn remember_marks(state: &ClusterState, sessions: &Sessions, node: NodeId, store: &StoreListing) {
     let mut marks = sessions.unstored_marks.lock();
     if is_of_team(state, node) && marks.len() < limits::UNPUBLISHED_WEIGHTS {
-        marks.extend(facts.unpublished.iter().cloned());
+        marks.extend(store.unpublished.iter().cloned());
     }
     marks.retain(|weights| !state.unpublished.contains(weights));
 }
@@ -74,7 +74,7 @@ pub(crate) fn known_marks(state: &ClusterState, sessions: &Sessions, node: NodeI
     let stored = snapshot.stored.iter().map(|record| &record.digests.weights);
     stored
         .filter(|weights| state.unpublished.contains(weights))
-        .chain(&snapshot.facts.unpublished)
+        .chain(&snapshot.store.unpublished)
         .cloned()
         .collect()
 }

@@ -12,8 +12,8 @@ use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
 use crate::nodes::operators::is_operator;
 use crate::nodes::order_book::Requester;
-use crate::nodes::rented::may_know;
 use crate::nodes::sessions::Sessions;
+use pomona_decide::may_know;
 
 /// A connected node that may have to fetch models.
 #[derive(Clone, Copy)]
@@ -113,7 +113,7 @@ impl Receiver<'_> {
         let is_running =
             snapshot.progress.iter().any(|progress| progress.is_copy && progress.model == listed);
         let is_on_hub =
-            holders.iter().any(|(_, holder)| holder.snapshot().facts.hub_models.contains(&listed));
+            holders.iter().any(|(_, holder)| holder.snapshot().store.hub_models.contains(&listed));
 
         WantedCopy {
             receiver: copy_end(self.state, self.node, self.connected),

@@ -8,9 +8,9 @@ use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket, KvVerdic
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_decide::{ClusterState, KvRefusal, KvTransfer};
 
-use crate::nodes::rented::may_dial;
 use crate::nodes::sessions::Sessions;
 use crate::random;
+use pomona_decide::may_dial;
 
 fn refusal(
     state: &ClusterState,

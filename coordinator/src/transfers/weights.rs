@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 
 use crate::nodes::connected::Connected;
 use crate::nodes::inventory::inventory;
-use crate::nodes::rented::may_know;
 use crate::nodes::sessions::{Sessions, refusal};
 use crate::nodes::unpublished::awaits_operator;
+use pomona_decide::may_know;
 
 /// Chunks relayed at once for all nodes: at most 64 MiB in flight.
 const MAX_RELAYED_CHUNKS: usize = 16;
@@ -81,7 +81,7 @@ impl Asker {
             is_suspect: self.suspects.contains(&id),
             lacks_hub_origin: matches!(
                 request,
-                WeightsRequest::Manifest(model) if !holder.snapshot().facts.hub_models.contains(model)
+                WeightsRequest::Manifest(model) if !holder.snapshot().store.hub_models.contains(model)
             ),
             is_far: holder.session.is_far(),
         }

@@ -1,133 +1,51 @@
 //! One frame of every message.
 
-use pomona_common::machine::capacity::{EngineCapacity, MemoryBudget, NodeCapacity};
 use pomona_common::machine::device_failure::{DeviceFailure, DeviceFault};
-use pomona_common::machine::gate_counters::Speeds;
-use pomona_common::machine::gpu_limits::{GpuLimits, LengthLimit, MemoryLimit};
 use pomona_common::machine::launch_limits::Launch;
-use pomona_common::machine::report::{ClassReport, EngineReport, ModelProgress, NodeReport};
-use pomona_common::machine::speed::{ModelSpeed, ModelSpeeds, Staging};
-use pomona_common::policy::plan::NodeTarget;
-use pomona_common::policy::spending::Windows;
 use pomona_common::protocol::admin::{AdminCall, AdminFrame};
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::blobs::{BlobRequest, StoredBlob};
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage, TextBundle};
-use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
-use pomona_common::protocol::engine::{DiskCacheSettings, EngineCommand, EngineEvent, ModelOptions};
+use pomona_common::protocol::control::TextBundle;
+use pomona_common::protocol::engine::{
+    DiskCacheSettings, EngineCommand, EngineEvent, EngineReadings, EngineSettings, ModelOptions,
+};
 use pomona_common::protocol::generation::{Chunk, TokenLogprob};
 use pomona_common::protocol::hub_origin::{HubCommit, HubOrigin};
 use pomona_common::protocol::join::{JoinAnswer, JoinRequest};
 use pomona_common::protocol::kv_permit::{KvPermit, KvRequest, KvTicket};
-use pomona_common::protocol::model_use::ModelUse;
-use pomona_common::protocol::node_facts::NodeFacts;
-use pomona_common::protocol::prefill::{PrefillProgress, RunningPrefill};
+use pomona_common::protocol::prefill::PrefillProgress;
 use pomona_common::protocol::renew::{RenewAnswer, RenewRequest};
-use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol::stream_request::StreamRequest;
 use pomona_common::protocol::trial::{Trial, TrialStage};
 use pomona_common::protocol::weights::{Manifest, ManifestFile, WeightsRequest};
-use pomona_common::vision::{VisionFamily, VisionSpec};
 use pomona_common::{
-    Class, EncoderInput, Encoding, Energy, Failure, GenerationEvent, Histogram, KeyId, KnobSet, MachineRole,
-    NodeId, Pools, Request, Reuse, Seek, Shedding, Task, TokenId, Vectors, Watts,
+    EncoderInput, Encoding, Energy, Failure, GenerationEvent, KeyId, KnobSet, MachineRole, NodeId, Pools,
+    Request, Reuse, Seek, Task, TokenId, Vectors,
 };
 
-use super::{batch, cloud, engine_knobs, framed, gate_counters, key, knob_set, model, text_request};
+use super::{cloud, engine_knobs, framed, model, text_request};
 use crate::targets::TOKENIZER;
 
 /// The corpus numbers the frames in this order, so new ones go last.
 pub(super) fn all() -> Vec<Vec<u8>> {
     [
-        node_messages(),
-        coordinator_messages(),
-        key_messages(),
+        super::control::frames(),
+        engine_messages(),
+        waits_and_failures(),
         generation_messages(),
         membership_and_weights_messages(),
-        messages_since_first_release(),
-        context_messages(),
-        sampling_messages(),
+        scoring_and_trial_messages(),
         admin_messages(),
         encoding_messages(),
         reuse_messages(),
         kv_permit_messages(),
         batch_call_messages(),
         blob_messages(),
-        guard_and_tuning_messages(),
-        super::upkeep::frames(),
-        vision_messages(),
-        speed_messages(),
-        owner_messages(),
-        facts_and_waits(),
-        device_messages(),
-        removals_and_gpu_limits(),
-        limits_and_quorums(),
-        vec![framed(16, &hub_origin())],
+        guard_messages(),
+        vec![framed(14, &hub_origin())],
         vec![framed(5, &EngineCommand::Reserve { model: model().name, bytes: 9 })],
     ]
     .concat()
-}
-
-fn node_messages() -> Vec<Vec<u8>> {
-    let millis = Histogram::new(1.0, 18);
-    let class = ClassReport { window_ms: millis.clone(), ttft_ms: millis, ..ClassReport::default() };
-    let report = NodeReport {
-        engine: Some(EngineReport {
-            classes: [(Class::Batch, class)].into(),
-            knobs: engine_knobs(),
-            ..EngineReport::default()
-        }),
-        ..NodeReport::default()
-    };
-    vec![
-        framed(0, &NodeMessage::Report(Box::new(report))),
-        framed(0, &NodeMessage::Store { models: vec![model()] }),
-        framed(0, &NodeMessage::Woke { slept_ms: 7_200_000 }),
-        framed(0, &NodeMessage::Room { free_bytes: 64 << 30 }),
-        framed(0, &NodeMessage::Configured(Box::new(KnobSet::of(&engine_knobs())))),
-        framed(
-            0,
-            &NodeMessage::KillCauses([(model().name, "jetsam ended it: per-process-limit".into())].into()),
-        ),
-        framed(0, &NodeMessage::GateCounters(Box::new(gate_counters()))),
-        framed(0, &NodeMessage::Speeds(Speeds { answers: 30, slow: 2, steps_percent: Some(60) })),
-    ]
-}
-
-fn coordinator_messages() -> Vec<Vec<u8>> {
-    let target =
-        NodeTarget { generation: 3, models: [(model().name, "stored here and fits".to_owned())].into() };
-    vec![
-        framed(1, &CoordinatorMessage::Target(target)),
-        framed(1, &CoordinatorMessage::Coordinators(vec![(1, ([10, 0, 0, 1], 7712).into())])),
-        framed(1, &CoordinatorMessage::Lease { applied: 9, ends_s: Some(1_000_000) }),
-        framed(1, &CoordinatorMessage::Through(model())),
-        framed(1, &CoordinatorMessage::StoreKey(pomona_common::StoreKey([7; 32]))),
-        framed(1, &CoordinatorMessage::Shedding { applied: 9, shedding: Shedding::default() }),
-        framed(1, &CoordinatorMessage::Knobs(Box::new(knob_set()))),
-        framed(1, &CoordinatorMessage::Fallbacks(Box::default())),
-        framed(1, &CoordinatorMessage::Slos(Box::default())),
-        framed(1, &CoordinatorMessage::Comfort { applied: 9, watts: Some(Watts(35.0)) }),
-    ]
-}
-
-fn key_messages() -> Vec<Vec<u8>> {
-    vec![
-        framed(
-            1,
-            &CoordinatorMessage::Keys { applied: 9, ids: vec![KeyId::from_bits(7)], role: MachineRole::Rack },
-        ),
-        framed(1, &CoordinatorMessage::Key { applied: 9, id: KeyId::from_bits(7), record: Box::new(key()) }),
-        framed(
-            1,
-            &CoordinatorMessage::Spent {
-                applied: 9,
-                spent: vec![(batch().spent[0].account.clone(), Windows::default())],
-                charged: Some((3, 1)),
-            },
-        ),
-        framed(0, &NodeMessage::Spent(batch())),
-    ]
 }
 
 fn generation_messages() -> Vec<Vec<u8>> {
@@ -147,7 +65,6 @@ fn generation_messages() -> Vec<Vec<u8>> {
         framed(3, &GenerationEvent::Failed(Failure::EngineLost)),
         framed(4, &bundle()),
         start(canary),
-        framed(6, &EngineEvent::Progress(1)),
     ]
 }
 
@@ -170,7 +87,7 @@ fn membership_and_weights_messages() -> Vec<Vec<u8>> {
     ]
 }
 
-fn messages_since_first_release() -> Vec<Vec<u8>> {
+fn scoring_and_trial_messages() -> Vec<Vec<u8>> {
     let scoring = Request { task: pomona_common::Task::Score, ..Request::canary(model().name) };
     let scores = Chunk {
         position: 1,
@@ -178,20 +95,10 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
         logprobs: vec![TokenLogprob { logprob: -0.5, top: vec![(5, -0.5)] }],
     };
     vec![
-        framed(1, &CoordinatorMessage::Aliases(Box::default())),
         framed(2, &StreamRequest::FetchUsage(String::new())),
         run(scoring.clone()),
         framed(3, &GenerationEvent::Prompt(scores)),
         start(scoring),
-        framed(
-            0,
-            &NodeMessage::Progress(vec![ModelProgress {
-                model: model().name,
-                is_copy: true,
-                done: 1,
-                total: 2,
-            }]),
-        ),
         framed(2, &StreamRequest::FetchUsage("1:2:3".into())),
         framed(
             2,
@@ -203,50 +110,12 @@ fn messages_since_first_release() -> Vec<Vec<u8>> {
     ]
 }
 
-fn context_messages() -> Vec<Vec<u8>> {
-    let engine = EngineCapacity {
-        budget: MemoryBudget { kv: 1, scratch: 2 },
-        gpu_limit: None,
-        cached: 3,
-        peak: 4,
-        contexts: [(model().name, 8)].into(),
-    };
-    let contexts = CoordinatorMessage::Contexts(engine.contexts.clone());
-    let capacity = NodeCapacity { is_automatic: true, gpu_limit: Some(5), engine: Some(engine) };
-    let bounded = Request {
-        hints: pomona_common::Hints { boundaries: vec![1], ..pomona_common::Hints::default() },
-        ..Request::canary(model().name)
-    };
-    let exceeded = Failure::ContextExceeded { tokens: 9, context: 8 };
-    vec![
-        framed(0, &NodeMessage::Capacity(Box::new(capacity))),
-        framed(1, &contexts),
-        run(bounded),
-        framed(3, &GenerationEvent::Progress),
-        framed(3, &GenerationEvent::Failed(exceeded)),
-    ]
-}
-
-fn sampling_messages() -> Vec<Vec<u8>> {
-    let defaults = pomona_common::SamplingDefaults::built_in();
-    let overrides = pomona_common::SamplingOverrides {
-        version: 1,
-        models: [(model().name, defaults.clone())].into(),
-        efforts: [].into(),
-    };
-    vec![
-        framed(1, &CoordinatorMessage::Sampling(Box::new(overrides))),
-        framed(2, &StreamRequest::FetchSampling(model().name)),
-        framed(13, &defaults),
-    ]
-}
-
 fn admin_messages() -> Vec<Vec<u8>> {
     let head = AdminFrame::Head { status: 200, content_type: "t".into() };
     vec![
         framed(2, &StreamRequest::Admin(Box::new(AdminCall::get("/a".into())))),
-        framed(14, &head),
-        framed(14, &AdminFrame::Data(vec![7])),
+        framed(13, &head),
+        framed(13, &AdminFrame::Data(vec![7])),
     ]
 }
 
@@ -285,13 +154,17 @@ fn reuse_messages() -> Vec<Vec<u8>> {
     let options = ModelOptions { kv_bits: Some(8), draft_folder: Some("d".into()) };
     vec![
         run(moved),
-        framed(1, &CoordinatorMessage::Draining { applied: 1, is_draining: true }),
         framed(5, &EngineCommand::FetchKv { sequence: 1, socket }),
         framed(5, &serve),
-        framed(5, &EngineCommand::ModelOptions { model, options }),
+        framed(5, &EngineCommand::Load { model, folder: "f".into(), options }),
+        framed(
+            5,
+            &EngineCommand::Configure(Box::new(EngineSettings {
+                disk_cache: Some(settings),
+                ..EngineSettings::default()
+            })),
+        ),
         framed(3, &GenerationEvent::Reuse(reuse)),
-        framed(5, &EngineCommand::Speculation(true)),
-        framed(5, &EngineCommand::DiskCache(settings)),
     ]
 }
 
@@ -337,119 +210,42 @@ fn batch_call_messages() -> Vec<Vec<u8>> {
     };
     vec![
         framed(2, &StreamRequest::Batch(Box::new(call))),
-        framed(14, &AdminFrame::HeadWith { status: 200, headers }),
+        framed(13, &AdminFrame::HeadWith { status: 200, headers }),
     ]
 }
 
-fn vision_messages() -> Vec<Vec<u8>> {
-    let spec = VisionSpec { family: VisionFamily::Qwen { cell: 32 }, image_token: 7 };
-    vec![framed(2, &StreamRequest::FetchVision(model().name)), framed(15, &Ok::<_, Failure>(Some(spec)))]
-}
-
-fn speed_messages() -> Vec<Vec<u8>> {
-    let speed = ModelSpeed {
-        prefill_ns_per_token: Some(4_000_000),
-        context_unit: 30_000,
-        decode_ns_per_token: None,
-        staging: Some(Staging {
-            layers: 64,
-            kv_bytes_per_token: 65_536,
-            activation_bytes_per_token: 10_240,
-            layout: 7,
-        }),
-    };
-    let speeds = ModelSpeeds::from([(model().name, speed)]);
-    let fetch = EngineCommand::FetchStages { sequence: 1, sockets: vec!["a".into(), "b".into()] };
-    vec![
-        framed(0, &NodeMessage::ModelSpeeds(speeds.clone())),
-        framed(5, &EngineCommand::ReportSpeeds),
-        framed(5, &fetch),
-        framed(6, &EngineEvent::Speeds(speeds)),
-        framed(3, &GenerationEvent::AwaitsStages),
-    ]
-}
-
-fn removals_and_gpu_limits() -> Vec<Vec<u8>> {
-    let removed = RemovedCoordinators { epoch: 1, numbers: [2].into(), ranges: [].into() };
-    let gpu_limits = GpuLimits {
-        lengths: [(
-            model().name,
-            LengthLimit { tokens: 8, left_s: 300, is_first: false, longest_answered: None },
-        )]
-        .into(),
-        memory: Some(MemoryLimit { percent: 75, left_s: 1800, lengths: [].into() }),
-    };
-    let too_long = Failure::DeviceFailed { detail: "d".into(), too_long: Some((9, 8)) };
-
-    vec![
-        framed(
-            1,
-            &CoordinatorMessage::Facts(Box::new(CoordinatorFacts { removed, ..CoordinatorFacts::default() })),
-        ),
-        framed(0, &NodeMessage::Facts(Box::new(NodeFacts { gpu_limits, ..NodeFacts::default() }))),
-        framed(3, &GenerationEvent::Failed(too_long)),
-        framed(3, &GenerationEvent::Failed(Failure::SlowReader)),
-    ]
-}
-
-fn limits_and_quorums() -> Vec<Vec<u8>> {
-    let limit = LengthLimit { tokens: 8, left_s: 300, is_first: true, longest_answered: Some(20) };
-    let memory = MemoryLimit { percent: 75, left_s: 1800, lengths: [(model().name, limit)].into() };
-    let gpu_limits = GpuLimits { memory: Some(memory), ..GpuLimits::default() };
-    let refusal = gpu_limits.refusal_at(&model().name, 9).map(Failure::GpuLimited);
-    let removed = RemovedCoordinators { epoch: 1, numbers: [2].into(), ranges: [(4, 1000)].into() };
-    let facts = CoordinatorFacts { removed, quorum: [1, 3].into(), ..CoordinatorFacts::default() };
-
-    let mut frames = vec![
-        framed(1, &CoordinatorMessage::Facts(Box::new(facts))),
-        framed(
-            0,
-            &NodeMessage::Facts(Box::new(NodeFacts {
-                gpu_limits,
-                copy_epoch: Some(7),
-                ..NodeFacts::default()
-            })),
-        ),
-        framed(5, &EngineCommand::MemoryShare(75)),
-        framed(6, &EngineEvent::LimitedContexts([(model().name, 8)].into())),
-    ];
-    frames.extend(refusal.map(|refusal| framed(3, &GenerationEvent::Failed(refusal))));
-    frames
-}
-
-fn facts_and_waits() -> Vec<Vec<u8>> {
-    let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
-    let facts = NodeFacts {
-        stall_cause: Some(StallCause::PowerBudget { budget: Watts(45.0), draw: Some(Watts(60.0)) }),
-        prefills: vec![RunningPrefill { model: model().name, progress }],
-        uses: Some(
-            [(model().name, ModelUse { class: Some(Class::Batch), idle_s: 3, ..ModelUse::default() })].into(),
-        ),
-        parked: [(model().name, 2)].into(),
-        failed_loads: [model().name].into(),
-        ..NodeFacts::default()
-    };
-    let withheld = CoordinatorFacts {
-        withheld: [model().name].into(),
-        lacks_models: true,
-        ..CoordinatorFacts::default()
-    };
-    vec![
-        framed(3, &GenerationEvent::Prefill { progress, best_ms: Some(8000) }),
-        framed(0, &NodeMessage::Facts(Box::new(facts))),
-        framed(1, &CoordinatorMessage::Facts(Box::new(withheld))),
-        framed(3, &GenerationEvent::Parked { behind: Some(model().name) }),
-    ]
-}
-
-fn device_messages() -> Vec<Vec<u8>> {
+fn engine_messages() -> Vec<Vec<u8>> {
     let launch = Some(Launch { sequence: 1, queries: 128, keys: 200 });
     let failure = DeviceFailure { fault: DeviceFault::Watchdog, message: "m".into(), launch };
-    vec![framed(6, &EngineEvent::DeviceFailed(failure))]
+    let readings = EngineReadings { speeds: super::control::model_speeds(), ..EngineReadings::default() };
+    vec![
+        framed(5, &EngineCommand::FetchStages { sequence: 1, sockets: vec!["a".into(), "b".into()] }),
+        framed(6, &EngineEvent::Report(Box::new(readings))),
+        framed(6, &EngineEvent::DeviceFailed(failure)),
+        framed(6, &EngineEvent::LimitedContexts([(model().name, 8)].into())),
+    ]
 }
 
-fn owner_messages() -> Vec<Vec<u8>> {
-    vec![framed(5, &EngineCommand::AgentPace(20)), framed(0, &NodeMessage::Declines(true))]
+fn waits_and_failures() -> Vec<Vec<u8>> {
+    let progress = PrefillProgress { done: 100, tokens: 900, left_ms: Some(7000) };
+    let waits = [
+        GenerationEvent::Progress,
+        GenerationEvent::AwaitsStages,
+        GenerationEvent::Prefill { progress, best_ms: Some(8000) },
+        GenerationEvent::Parked { behind: Some(model().name) },
+    ];
+    let failures = [
+        Failure::ContextExceeded { tokens: 9, context: 8 },
+        Failure::DeviceFailed { detail: "d".into() },
+        Failure::SlowReader,
+        Failure::SpoiledAnswer,
+        Failure::SuspectedPrompt,
+        Failure::unplanned(&model().name),
+        Failure::declined(&model().name, "mini"),
+    ];
+    let limited = super::control::gpu_limits().refusal_at(&model().name, 9).map(Failure::GpuLimited);
+    let events = waits.into_iter().chain(failures.into_iter().chain(limited).map(GenerationEvent::Failed));
+    events.map(|event| framed(3, &event)).collect()
 }
 
 fn run(request: Request) -> Vec<u8> {
@@ -500,7 +296,7 @@ fn hub_origin() -> HubOrigin {
     HubOrigin { commits, ..HubOrigin::default() }
 }
 
-fn guard_and_tuning_messages() -> Vec<Vec<u8>> {
+fn guard_messages() -> Vec<Vec<u8>> {
     let mut request = Box::new(Request::new(model().name));
     request.hints.loop_guard = true;
     request.hints.excluded = vec![NodeId::from_bits(2)];
@@ -510,7 +306,5 @@ fn guard_and_tuning_messages() -> Vec<Vec<u8>> {
         framed(2, &StreamRequest::Run(request)),
         framed(3, &GenerationEvent::Looped { cycle_tokens: 4 }),
         framed(3, &GenerationEvent::Failed(Failure::StepFailed { detail: "d".into() })),
-        framed(5, &EngineCommand::TuningFolder("f".into())),
-        framed(5, &EngineCommand::MayTune(true)),
     ]
 }

@@ -1,13 +1,10 @@
-//! Messages of protocol 23 and commands of stored state 19: updates of models, truncation, and jobs that change hands.
+//! Commands of stored state 19: updates of models, truncation, and jobs that change hands.
 
-use pomona_common::model_versions::{ModelVersion, ModelVersions, TestLoad};
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
-use pomona_common::{
-    BatchId, KeyPrint, LengthRefusal, LengthRefusals, NodeId, TokenId, TokenVerifier, Truncation,
-};
+use pomona_common::model_versions::ModelVersion;
+use pomona_common::{BatchId, KeyPrint, NodeId, TokenId, TokenVerifier, Truncation};
 use pomona_decide::{Admits, BatchCommand, Command, JobTotals, LostSegments, Revision, TokenRecord};
 
-use super::{batch_commands, framed, model};
+use super::{batch_commands, model};
 
 fn next_version() -> ModelVersion {
     let mut record = model();
@@ -17,23 +14,6 @@ fn next_version() -> ModelVersion {
 
 fn truncation() -> Truncation {
     Truncation { version: 1, models: [model().name].into() }
-}
-
-pub(super) fn frames() -> Vec<Vec<u8>> {
-    let versions = ModelVersions {
-        current: Some(ModelVersion { record: model(), files: String::new(), replaces: Vec::new() }),
-        next: Some(next_version()),
-        test_load: Some(TestLoad::failed("no memory")),
-    };
-    let refusal = LengthRefusal { at_s: 9, machine: "mini".into() };
-    let refusals = LengthRefusals([(model().name, refusal)].into());
-    vec![
-        framed(0, &NodeMessage::Versions(model().name, Box::new(versions))),
-        framed(0, &NodeMessage::LengthRefusals(refusals.clone())),
-        framed(1, &CoordinatorMessage::KeysRequired(true)),
-        framed(1, &CoordinatorMessage::Truncation(Box::new(truncation()))),
-        framed(1, &CoordinatorMessage::LengthRefusals(refusals)),
-    ]
 }
 
 /// The new commands, after those that give them something to change.

@@ -158,9 +158,9 @@ impl Offloader {
         let history = self.conversations.history(&entry.turn, self.overload.is_active(), now);
         let shortest_kept =
             self.by_priority().get(UNMARKED_SLOTS - 1).map(|kept| (kept.is_pinned, kept.tokens));
-        let is_surplus =
+        let is_beyond_limit =
             self.is_limiting() && shortest_kept.is_some_and(|kept| (false, history.cached_here) <= kept);
-        let is_shed = self.is_enabled && entry.is_unmarked && (is_surplus || history.belongs_elsewhere);
+        let is_shed = self.is_enabled && entry.is_unmarked && (is_beyond_limit || history.belongs_elsewhere);
         let freed = self.just_ended(now).map(|ended| ended.tokens).fold(0, u32::saturating_add);
         let lacks_memory = |engine| self.lacks_memory(request, engine, history.cached_here.max(freed));
         let needs_memory = request.class != Class::Batch && engine.is_some_and(lacks_memory);
@@ -185,7 +185,7 @@ impl Offloader {
     /// Registers a request whose targets other rules decide, or a search for a better target of a running one.
     pub fn track(&mut self, request: &Request, engine: Option<LocalEngine<'_>>) -> EntryId {
         let mut entry = new_entry(request, engine);
-        entry.is_offloaded = self.surplus().contains(&entry.answer);
+        entry.is_offloaded = self.leavers().contains(&entry.answer);
         if entry.is_offloaded {
             let cached = if request.resume.is_empty() { 0 } else { entry.tokens };
             let estimate = self.estimate(request, engine, cached);
@@ -235,7 +235,7 @@ impl Offloader {
     }
 
     /// Running answers that should move, the shortest first: the next node has to fetch or prefill their context.
-    pub fn surplus(&self) -> Vec<AnswerId> {
+    pub fn leavers(&self) -> Vec<AnswerId> {
         if !self.is_limiting() {
             return Vec::new();
         }

@@ -155,7 +155,8 @@ fn backend() -> anyhow::Result<Backend> {
 /// The limits that the node has set.
 fn launch_limits() -> anyhow::Result<LaunchLimits> {
     let limits = std::env::var(LAUNCH_LIMITS_VARIABLE).ok();
-    limits.map_or_else(|| Ok(LaunchLimits::default()), |limits| limits.parse().context(LAUNCH_LIMITS_VARIABLE))
+    limits
+        .map_or_else(|| Ok(LaunchLimits::default()), |limits| limits.parse().context(LAUNCH_LIMITS_VARIABLE))
 }
 
 fn write_line(text: &str) -> anyhow::Result<()> {

@@ -201,7 +201,10 @@ fn a_prewarmed_question_gets_the_uncached_answer() {
 /// Runs requests in a new engine on a cache folder that the salts 1 and 2 may use.
 fn run_after_restart(tiny: &str, folder: &Path, requests: &[Request]) -> Vec<Answer> {
     let mut engine = Engine::start_on(tiny, EngineKnobs::default(), Dtype::Float32, true);
-    engine.configure(EngineSettings { disk_cache: Some(disk_cache(folder, &[1, 2])), ..EngineSettings::default() });
+    engine.configure(EngineSettings {
+        disk_cache: Some(disk_cache(folder, &[1, 2])),
+        ..EngineSettings::default()
+    });
     run(&mut engine, 0, requests, None)
 }
 

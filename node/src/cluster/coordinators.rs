@@ -1,4 +1,4 @@
-//! The coordinators that this node knows. Follows their addresses, sessions and catalogues.
+//! The coordinators that this node knows. Follows their addresses, sessions and facts.
 
 mod away;
 
@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::protocol::join::duplicate_message;
-use pomona_common::{HostPort, ModelName, ModelRecord, NodeRefusal};
+use pomona_common::version_settings::{ByVersion, VersionSettings};
+use pomona_common::{HostPort, ModelName, ModelRecord, NodeRefusal, limits};
 use pomona_link::dial_back::Caller;
 use pomona_link::{Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source, referral};
 use pomona_node_decide::Reachable;
@@ -25,6 +26,8 @@ const RECENT_WAKE_WINDOW: Duration = Duration::from_secs(30);
 /// Time for which requests wait for the last coordinator after it fell silent. It may only have stalled.
 const STALL_GRACE: Duration = Duration::from_secs(8);
 const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time in which a coordinator that has sent a model's tokenizer sends its settings: that follows this node's next report.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVALS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module's documentation. Clones share it.
@@ -37,10 +40,9 @@ struct Inner {
     paths: Mutex<Paths>,
     /// Sessions that coordinators have accepted, by number.
     sessions: Mutex<BTreeMap<u64, Session>>,
-    /// The cluster's models, by coordinator, with the index of its log.
-    catalogues: Mutex<BTreeMap<u64, Catalogue>>,
-    /// Largest usable context of each model, by coordinator.
-    contexts: Mutex<BTreeMap<u64, BTreeMap<ModelName, u32>>>,
+    catalogue: Mutex<Catalogue>,
+    /// The settings from all facts so far. They outlast a coordinator that has restarted without their holder.
+    settings: watch::Sender<ByVersion<VersionSettings>>,
     facts: Mutex<BTreeMap<u64, CoordinatorFacts>>,
     contacts_changed: Notify,
     /// When the machine woke last, and after how long, in milliseconds.
@@ -54,12 +56,23 @@ struct Inner {
     removals: watch::Sender<Removals>,
     /// Where this node has refused a removed coordinator since it last had a session.
     refused_at: Mutex<Option<SocketAddr>>,
-    /// When the last open session ended in silence, and the catalogue until then.
-    fell_silent: Mutex<Option<(Instant, Arc<Vec<ModelRecord>>)>>,
 }
 
-/// Index of a coordinator's log, and the models that it knew of then.
-type Catalogue = (u64, Arc<Vec<ModelRecord>>);
+/// The cluster's models, and whether they can be asked for.
+#[derive(Default)]
+struct Catalogue {
+    models: Arc<Vec<ModelRecord>>,
+    /// The coordinators whose open sessions have brought instructions.
+    offered_by: BTreeSet<u64>,
+    /// When the last of those sessions ended in silence.
+    fell_silent: Option<Instant>,
+}
+
+impl Catalogue {
+    fn may_have_stalled(&self) -> bool {
+        self.fell_silent.is_some_and(|at| at.elapsed() < STALL_GRACE)
+    }
+}
 
 /// A session that counts until it is dropped.
 pub(crate) struct SessionGuard {
@@ -81,8 +94,8 @@ impl Coordinators {
             contacts: Mutex::new(contacts),
             paths: Mutex::default(),
             sessions: Mutex::default(),
-            catalogues: Mutex::default(),
-            contexts: Mutex::default(),
+            catalogue: Mutex::default(),
+            settings: watch::Sender::default(),
             facts: Mutex::default(),
             contacts_changed: Notify::new(),
             woke: Mutex::default(),
@@ -91,7 +104,6 @@ impl Coordinators {
             refusals: Mutex::default(),
             removals: watch::Sender::new(removals),
             refused_at: Mutex::default(),
-            fell_silent: Mutex::default(),
         }))
     }
 
@@ -153,11 +165,11 @@ impl Coordinators {
         refused_at.filter(|_| !self.any())
     }
 
-    /// Whether the last coordinator has fallen silent a moment ago, and none has sent its catalogue since.
+    /// Whether the last coordinator has fallen silent a moment ago, and none has sent instructions since.
     pub(crate) fn may_have_stalled(&self) -> bool {
         // A request notices the end of a session before that is recorded.
         let is_just_ended = self.0.sessions.lock().values().any(Session::has_ended_in_silence);
-        (is_just_ended && !self.any()) || self.catalogue_of_silent().is_some()
+        (is_just_ended && !self.any()) || self.0.catalogue.lock().may_have_stalled()
     }
 
     /// Waits for a coordinator that [may have stalled](Self::may_have_stalled).
@@ -165,11 +177,6 @@ impl Coordinators {
         while self.may_have_stalled() {
             tokio::time::sleep(RETURN_POLL_INTERVAL).await;
         }
-    }
-
-    fn catalogue_of_silent(&self) -> Option<Arc<Vec<ModelRecord>>> {
-        let (at, catalogue) = self.0.fell_silent.lock().clone()?;
-        (at.elapsed() < STALL_GRACE).then_some(catalogue)
     }
 
     /// Handles a wake from sleep. The coordinators have given up this node's sessions, so nothing more is accepted from
@@ -289,35 +296,48 @@ impl Coordinators {
         self.contacts().dialled(address, session.peer().role.coordinator(), now);
     }
 
-    /// Records which models the cluster serves.
-    pub(crate) fn learn_catalogue(&self, peer: Role, applied: u64, models: Vec<ModelRecord>) {
-        if let Some(number) = peer.coordinator() {
-            self.0.catalogues.lock().insert(number, (applied, Arc::new(models)));
-            *self.0.fell_silent.lock() = None;
-        }
+    /// Records the catalogue of the newest instructions, after a coordinator has sent its own.
+    pub(crate) fn learn_catalogue(&self, peer: Role, models: Arc<Vec<ModelRecord>>) {
+        let mut catalogue = self.0.catalogue.lock();
+        catalogue.offered_by.extend(peer.coordinator());
+        (catalogue.models, catalogue.fell_silent) = (models, None);
     }
 
-    /// The cluster's models, from the most up-to-date coordinator in reach, or one that may have stalled; else empty.
+    /// The cluster's models while a coordinator is in reach, or may have stalled; else empty.
     pub(crate) fn catalogue(&self) -> Arc<Vec<ModelRecord>> {
-        let catalogues = self.0.catalogues.lock();
-        let newest = catalogues.values().max_by_key(|(applied, _)| *applied);
-        newest.map(|(_, models)| models.clone()).or_else(|| self.catalogue_of_silent()).unwrap_or_default()
-    }
-
-    /// Records the largest usable contexts that a coordinator sees.
-    pub(crate) fn learn_contexts(&self, peer: Role, contexts: BTreeMap<ModelName, u32>) {
-        if let Some(number) = peer.coordinator() {
-            self.0.contexts.lock().insert(number, contexts);
-        }
+        let catalogue = self.0.catalogue.lock();
+        let is_offered = !catalogue.offered_by.is_empty() || catalogue.may_have_stalled();
+        if is_offered { catalogue.models.clone() } else { Arc::default() }
     }
 
     /// Largest usable context of a model in the cluster, in tokens, if a coordinator in reach knows one.
     pub(crate) fn context(&self, model: &ModelName) -> Option<u32> {
-        let contexts = self.0.contexts.lock();
-        contexts.values().filter_map(|of_one| of_one.get(model).copied()).max()
+        self.0.facts.lock().values().filter_map(|facts| facts.contexts.get(model).copied()).max()
     }
 
-    pub(crate) fn learn_facts(&self, peer: Role, facts: CoordinatorFacts) {
+    /// The settings of a version that other machines store, if a coordinator has told them.
+    pub(crate) fn settings(&self, model: &ModelRecord) -> Option<VersionSettings> {
+        self.0.settings.borrow().get(model).cloned()
+    }
+
+    /// Waits for the settings of a model whose holder may just have connected.
+    pub(crate) async fn await_settings(&self, model: &ModelRecord) {
+        let mut settings = self.0.settings.subscribe();
+        let _ = tokio::time::timeout(SETTINGS_TIMEOUT, settings.wait_for(|known| known.get(model).is_some()))
+            .await;
+    }
+
+    pub(crate) fn learn_facts(&self, peer: Role, mut facts: CoordinatorFacts) {
+        let told = std::mem::take(&mut facts.settings);
+        self.0.settings.send_modify(|known| {
+            if known.model_count() > 2 * limits::MODELS {
+                known.retain_models(|model| told.contains_key(model));
+            }
+            for (model, (digests, settings)) in told {
+                known.insert(model, digests, settings);
+            }
+        });
+
         if let Some(number) = peer.coordinator() {
             self.0.facts.lock().insert(number, facts);
             self.review_removals();
@@ -504,14 +524,14 @@ impl SessionGuard {
     pub(crate) fn withdraw(&mut self) -> Option<Session> {
         let session = self.accepted.take()?;
         let shared = &self.coordinators.0;
-        let catalogue = shared.catalogues.lock().get(&self.peer).map(|(_, models)| models.clone());
-        if session.has_ended_in_silence() && !self.coordinators.any() {
-            *shared.fell_silent.lock() = catalogue.map(|catalogue| (Instant::now(), catalogue));
+        let is_last_silent = session.has_ended_in_silence() && !self.coordinators.any();
+        let mut catalogue = shared.catalogue.lock();
+        if catalogue.offered_by.remove(&self.peer) && is_last_silent {
+            catalogue.fell_silent = Some(Instant::now());
         }
+        drop(catalogue);
 
         shared.sessions.lock().remove(&self.peer);
-        shared.catalogues.lock().remove(&self.peer);
-        shared.contexts.lock().remove(&self.peer);
         shared.facts.lock().remove(&self.peer);
         shared.paths.lock().ended(self.peer);
         self.coordinators.review_removals();

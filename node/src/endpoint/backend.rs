@@ -7,13 +7,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::body::Body;
 use axum::http::Response;
 use pomona_api::{
-    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, SamplingCache, TextCache,
-    UsageLog, VisionCache,
+    Access, Backend, ErrorReply, GenerationStream, IngressStats, Reported, TextCache, UsageLog,
 };
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::vision::VisionSpec;
+use pomona_common::version_settings::VersionSettings;
 use pomona_common::{
     Aliases, Class, Effort, Failure, ModelName, ModelRecord, NodeId, Request, SamplingDefaults, Slo,
     TextRequest,
@@ -37,22 +36,16 @@ pub(crate) struct NodeBackend {
     pub(crate) ingress_stats: Arc<IngressStats>,
     pub(crate) access: Access,
     pub(crate) usage: UsageLog,
-    pub(crate) caches: ModelCaches,
-}
-
-#[derive(Default)]
-pub(crate) struct ModelCaches {
-    texts: TextCache,
-    /// Settings of models that are stored elsewhere. The store keeps those of its own.
-    sampling: SamplingCache,
-    visions: VisionCache,
+    pub(crate) texts: TextCache,
 }
 
 impl NodeBackend {
     /// Reads a model's tokenizer and template from the store, or fetches them.
     async fn load_text(&self, model: &ModelRecord) -> Result<TextBundle, Failure> {
         if !self.is_stored(model) {
-            return self.ingress.fetch_text(&model.name).await;
+            let bundle = self.ingress.fetch_text(&model.name).await?;
+            self.ingress.coordinators.await_settings(model).await;
+            return Ok(bundle);
         }
         let store = self.store.clone();
         let name = model.name.clone();
@@ -137,7 +130,7 @@ impl Backend for NodeBackend {
     }
 
     async fn text(&self, model: &ModelRecord) -> Result<Arc<ModelText>, Failure> {
-        self.caches.texts.get(model, || self.load_text(model)).await
+        self.texts.get(model, || self.load_text(model)).await
     }
 
     fn truncates(&self, model: &ModelName) -> bool {
@@ -152,24 +145,8 @@ impl Backend for NodeBackend {
         self.ingress.sampling_overrides(model)
     }
 
-    async fn own_sampling(&self, model: &ModelRecord) -> Option<SamplingDefaults> {
-        match self.store.settings(model) {
-            Some(stored) => stored.sampling,
-            None => self.caches.sampling.get(model, self.ingress.fetch_sampling(&model.name)).await,
-        }
-    }
-
-    async fn vision(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
-        if let Some(stored) = self.store.settings(model) {
-            return stored.vision.ok_or_else(|| Failure::vision_unknown(&model.name));
-        }
-        if let Some(known) = self.caches.visions.known(model) {
-            return Ok(known);
-        }
-        // Failures are not remembered: the cache would lose their reason.
-        let vision = self.ingress.fetch_vision(&model.name).await?;
-        let kept = self.caches.visions.get(model, std::future::ready(Some(vision))).await;
-        kept.ok_or_else(|| Failure::vision_unknown(&model.name))
+    fn settings(&self, model: &ModelRecord) -> Option<VersionSettings> {
+        self.store.settings(model).or_else(|| self.ingress.coordinators.settings(model))
     }
 
     async fn generate(

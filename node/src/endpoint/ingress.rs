@@ -35,7 +35,6 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::cluster::coordinators::Coordinators;
-use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
 use crate::kv::standby::Standby;
 use crate::machine::offload::{EntryGuard, Offload};
@@ -43,6 +42,7 @@ use crate::machine::share::ShareGate;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 use kv_sources::KvSources;
+use pomona_common::protocol::instructions::Instructions;
 
 /// See the module's documentation. Clones share it.
 #[derive(Clone)]
@@ -382,7 +382,7 @@ impl Targets for Ingress {
 
     async fn offloads(&self, target: IngressTarget, request: &Request) {
         match target {
-            IngressTarget::Here => self.offload.becomes_surplus(request).await,
+            IngressTarget::Here => self.offload.should_leave(request).await,
             IngressTarget::Coordinator(_) => std::future::pending().await,
         }
     }
@@ -426,5 +426,5 @@ impl Targets for Ingress {
 }
 
 fn not_loaded(model: &ModelName, detail: &str) -> Failure {
-    Failure::ModelNotLoaded { model: model.to_string(), detail: detail.to_owned() }
+    Failure::not_loaded(model, detail)
 }

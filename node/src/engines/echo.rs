@@ -376,7 +376,11 @@ mod tests {
     fn a_canary_is_not_reported_as_use_of_its_model() -> Result<(), Box<dyn std::error::Error>> {
         let model: ModelName = "m".parse()?;
         let mut echo = Echo::new(Duration::from_millis(1), Vec::new());
-        echo.handle_command(EngineCommand::Load { model: model.clone(), folder: String::new(), options: Default::default() })?;
+        echo.handle_command(EngineCommand::Load {
+            model: model.clone(),
+            folder: String::new(),
+            options: Default::default(),
+        })?;
         let mut running_and_tokens = |request: Request| -> Result<(u32, u64), WireError> {
             echo.start(1, request)?;
             let running = echo.report().models[&model].running;

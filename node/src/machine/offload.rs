@@ -21,13 +21,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
 use crate::files;
 use crate::machine::reporter::Reporter;
+use pomona_common::protocol::instructions::Instructions;
 
 const STATE_FILE: &str = "offload.json";
-/// Delay between the searches of surplus answers, so that the shortest get the rack's free slots. It is short, because an
+/// Delay between the searches of leaving answers, so that the shortest get the rack's free slots. It is short, because an
 /// engine grants only between steps, and its step after the first arrival prefills all that have come.
 const SEARCH_STAGGER: Duration = Duration::from_millis(10);
 const MAX_SEARCH_DELAY: Duration = Duration::from_secs(2);
@@ -96,7 +96,7 @@ struct Shared {
     is_enabled: bool,
     began: Instant,
     offloader: Mutex<Offloader>,
-    surplus: watch::Sender<Vec<AnswerId>>,
+    leavers: watch::Sender<Vec<AnswerId>>,
 }
 
 /// Counts an answer at its location until it is dropped.
@@ -115,7 +115,7 @@ impl Offload {
             is_enabled: config.offload,
             began: Instant::now(),
             offloader: Mutex::new(Offloader::new(rules)),
-            surplus: watch::Sender::default(),
+            leavers: watch::Sender::default(),
         }))
     }
 
@@ -131,20 +131,20 @@ impl Offload {
     }
 
     /// Waits until a local answer should move. Cancel-safe.
-    pub(crate) async fn becomes_surplus(&self, request: &Request) {
+    pub(crate) async fn should_leave(&self, request: &Request) {
         if !is_unmarked(request) {
             return std::future::pending().await;
         }
         let answer = (request.id, request.choice);
-        let mut surplus = self.0.surplus.subscribe();
+        let mut leavers = self.0.leavers.subscribe();
         // The sender lives as long as this does.
-        let _ = surplus.wait_for(|surplus| surplus.contains(&answer)).await;
+        let _ = leavers.wait_for(|leavers| leavers.contains(&answer)).await;
     }
 
-    /// Lets shorter surplus answers search first. Returns false if a slot has come free for this one meanwhile.
+    /// Lets shorter leaving answers search first. Returns false if a slot has come free for this one meanwhile.
     pub(crate) async fn wait_for_shorter(&self, request: &Request) -> bool {
         let answer = (request.id, request.choice);
-        let rank = || self.0.surplus.borrow().iter().position(|other| *other == answer);
+        let rank = || self.0.leavers.borrow().iter().position(|other| *other == answer);
         let Some(shorter) = rank() else {
             return true;
         };
@@ -164,7 +164,7 @@ impl Offload {
         loop {
             let (budget, shed_level) = {
                 let now = instructions.borrow_and_update();
-                (now.comfort, now.shedding.shed_level)
+                (now.power_budget, now.shedding.shed_level)
             };
             let reported = reports.borrow_and_update().clone();
             let mut reading = PowerReading::of(&reported.report.machine, budget);
@@ -211,10 +211,10 @@ impl Offload {
     fn update<T>(&self, change: impl FnOnce(&mut Offloader, Duration) -> T) -> T {
         let mut offloader = self.0.offloader.lock();
         let result = change(&mut offloader, self.0.began.elapsed());
-        let surplus = offloader.surplus();
-        self.0.surplus.send_if_modified(|known| {
-            let is_changed = *known != surplus;
-            *known = surplus;
+        let leavers = offloader.leavers();
+        self.0.leavers.send_if_modified(|known| {
+            let is_changed = *known != leavers;
+            *known = leavers;
             is_changed
         });
         result

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pomona_common::durable;
+use pomona_common::protocol::instructions::Instructions;
 use pomona_common::state_folder::node_entry::{MEMBERSHIP, MODELS, RENTED_MARKER};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -83,15 +84,16 @@ impl Lease {
         }))
     }
 
-    /// Records the end, as said by a coordinator that knows the log up to `applied`.
+    /// Records the end from instructions of the position `applied`. That position outlasts a start, since an end cannot be
+    /// taken back.
     pub(crate) fn learn(&self, applied: u64, ends_s: Option<u64>) {
         let mut known = self.0.known.lock();
         // Ignores coordinators that lag behind, and all updates once the lease is ending.
-        if applied < known.applied || self.0.ending.load(Ordering::Acquire) {
+        if !Instructions::replaces(applied, known.applied) || self.0.ending.load(Ordering::Acquire) {
             return;
         }
         known.applied = applied;
-        // Every session names the lease again.
+        // All instructions name the lease again.
         if std::mem::replace(&mut known.ends_s, ends_s) != ends_s {
             self.save(*known);
         }

@@ -1,6 +1,6 @@
 //! The HTTP client of downloads: its routes, redirects, trusted authorities and timeouts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
@@ -65,8 +65,6 @@ pub(super) struct Agent {
     tls: OnceLock<TlsConfig>,
     /// Pools of connections by their proxy's variable, if any, and by whether they speak TLS.
     pools: Mutex<BTreeMap<(Option<&'static str>, bool), ureq::Agent>>,
-    /// Servers that answered only by their last route, which spares each later request a timeout.
-    detoured: Mutex<BTreeSet<String>>,
     /// Proxies that have refused their login, by their variables. They are not asked again.
     refusals: Mutex<BTreeMap<&'static str, Failure>>,
 }
@@ -78,13 +76,7 @@ impl Agent {
         if let Some(name) = proxies.invalid.first() {
             WARNING.call_once(|| tracing::warn!("{name} is not the URL of a proxy, and is ignored"));
         }
-        Self {
-            proxies,
-            tls: OnceLock::new(),
-            pools: Mutex::default(),
-            detoured: Mutex::default(),
-            refusals: Mutex::default(),
-        }
+        Self { proxies, tls: OnceLock::new(), pools: Mutex::default(), refusals: Mutex::default() }
     }
 
     /// Follows redirects itself, because each host has its own route.
@@ -97,7 +89,7 @@ impl Agent {
         let invalid = || Failure::of(&ureq::Error::BadUri("not an HTTP address".to_owned()), None);
         let mut uri: Uri = url.parse().map_err(|_| invalid())?;
         for _ in 0..=MAX_REDIRECTS {
-            let response = self.get_by_any_route(&uri, token, headers)?;
+            let response = self.get_once(&uri, token, headers)?;
             let location = response.headers().get("location");
             let Some(location) = location.filter(|_| response.status().is_redirection()) else {
                 return Ok(response);
@@ -112,42 +104,25 @@ impl Agent {
         Err(Failure::of(&ureq::Error::TooManyRedirects, None))
     }
 
-    fn get_by_any_route(
+    fn get_once(
         &self,
         uri: &Uri,
         token: Option<&str>,
         headers: &[(&str, &str)],
     ) -> Result<Response<Body>, Failure> {
-        let send = |route: Option<&NamedProxy>| {
-            if let Some(refusal) = route.and_then(|named| self.refusals.lock().get(named.variable).cloned()) {
-                return Err(refusal);
-            }
-
-            let mut request = self.pool(route, uri)?.get(uri);
-            if let Some(token) = token {
-                request = request.header("authorization", format!("Bearer {token}"));
-            }
-            for (name, value) in headers {
-                request = request.header(*name, *value);
-            }
-            request.call().map_err(|error| self.note_failure(&error, route))
-        };
-        let (first, fallback) = self.proxies.routes(uri);
-        let Some(fallback) = fallback else {
-            return send(first);
-        };
-        let server = uri.authority().map_or_default(ToString::to_string);
-        if self.detoured.lock().contains(&server) {
-            return send(Some(fallback)).inspect_err(|_| _ = self.detoured.lock().remove(&server));
+        let route = self.proxies.route(uri);
+        if let Some(refusal) = route.and_then(|named| self.refusals.lock().get(named.variable).cloned()) {
+            return Err(refusal);
         }
-        send(first).or_else(|failure| {
-            let response = send(Some(fallback)).map_err(|second| Failure {
-                problem: format!("{}; {}", failure.problem, second.problem),
-                ..failure
-            })?;
-            self.detoured.lock().insert(server);
-            Ok(response)
-        })
+
+        let mut request = self.pool(route, uri)?.get(uri);
+        if let Some(token) = token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        request.call().map_err(|error| self.note_failure(&error, route))
     }
 
     fn note_failure(&self, error: &ureq::Error, route: Option<&NamedProxy>) -> Failure {

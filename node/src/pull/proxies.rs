@@ -71,20 +71,15 @@ impl Proxies {
         }
     }
 
-    /// Returns the proxy for a server, or `None` for a direct connection, and another one to try if that fails.
-    pub(super) fn routes(&self, server: &Uri) -> (Option<&NamedProxy>, Option<&NamedProxy>) {
+    /// Returns the proxy for a server, or `None` for a direct connection.
+    pub(super) fn route(&self, server: &Uri) -> Option<&NamedProxy> {
         if pomona_upstream::bypasses_proxy(&self.no_proxy, server) {
-            return (None, None);
+            None
+        } else if server.scheme_str() == Some("https") {
+            self.own_or_all(self.https.as_ref()).or(self.http.as_ref())
+        } else {
+            self.own_or_all(self.http.as_ref())
         }
-        let for_https = self.own_or_all(self.https.as_ref()).or(self.http.as_ref());
-        if server.scheme_str() == Some("https") {
-            return (for_https, None);
-        }
-        let for_http = self.own_or_all(self.http.as_ref());
-        // Releases sent plain HTTP through that proxy too, so a mirror may be reachable only by it.
-        let is_other = |named: &&NamedProxy| for_http.is_none_or(|first| first.proxy != named.proxy);
-        let fallback = for_https.filter(|named| !named.is_socks()).filter(is_other);
-        (for_http, fallback)
     }
 
     fn own_or_all<'a>(&'a self, own: Option<&'a NamedProxy>) -> Option<&'a NamedProxy> {
@@ -97,35 +92,32 @@ impl Proxies {
 mod tests {
     use super::*;
 
-    /// Returns the proxies' hosts, with `-` for a direct connection.
-    fn routes(variables: &str, server: &str) -> String {
+    /// Returns the proxy's host, or `-` for a direct connection.
+    fn route(variables: &str, server: &str) -> String {
         let proxies = Proxies::from_environment(&|name| {
             let mut set = variables.split(' ').filter_map(|pair| pair.split_once('='));
             set.find(|(set, _)| *set == name).map(|(_, value)| value.to_owned())
         });
-        let (first, fallback) = proxies.routes(&server.parse().unwrap());
-        let routes = [first].into_iter().chain(fallback.map(Some));
-        let hosts: Vec<&str> = routes.map(|route| route.map_or("-", |named| named.proxy.host())).collect();
-        hosts.join(" ")
+        proxies.route(&server.parse().unwrap()).map_or("-", |named| named.proxy.host()).to_owned()
     }
 
     #[test]
-    fn each_scheme_has_its_own_proxy_and_keeps_that_of_releases() {
+    fn each_scheme_has_its_own_proxy() {
         for (variables, for_https, for_http) in [
             ("", "-", "-"),
-            ("HTTPS_PROXY=http://s:1", "s", "- s"),
-            ("https_proxy=https://s:1 HTTPS_PROXY=", "s", "- s"),
+            ("HTTPS_PROXY=http://s:1", "s", "-"),
+            ("https_proxy=https://s:1 HTTPS_PROXY=", "s", "-"),
             ("http_proxy=p:1", "p", "p"),
             ("all_proxy=http://a:1", "a", "a"),
-            ("HTTPS_PROXY=http://s:1 HTTP_PROXY=http://p:1", "s", "p s"),
+            ("HTTPS_PROXY=http://s:1 HTTP_PROXY=http://p:1", "s", "p"),
             ("HTTPS_PROXY=http://s:1 HTTP_PROXY=http://s:1", "s", "s"),
-            ("ALL_PROXY=socks5://a:1 https_proxy=http://s:1 http_proxy=http://p:1", "s", "p s"),
+            ("ALL_PROXY=socks5://a:1 https_proxy=http://s:1 http_proxy=http://p:1", "s", "p"),
             ("HTTPS_PROXY=socks5h://s:1 ALL_PROXY=http://a:1", "a", "a"),
             ("HTTPS_PROXY=socks5h://s:1", "s", "-"),
             ("HTTPS_PROXY=ftp://s:1 HTTP_PROXY=http://p:1", "p", "p"),
         ] {
-            assert_eq!(routes(variables, "https://hub.test/a"), for_https, "{variables}");
-            assert_eq!(routes(variables, "http://hub.test/a"), for_http, "{variables}");
+            assert_eq!(route(variables, "https://hub.test/a"), for_https, "{variables}");
+            assert_eq!(route(variables, "http://hub.test/a"), for_http, "{variables}");
         }
     }
 
@@ -137,8 +129,8 @@ mod tests {
                 ("localhost,127.0.0.0/8", "http://127.0.0.1:8080"),
             ] {
                 let variables = format!("{variable}=http://p:1 no_proxy={no_proxy}");
-                assert_eq!(routes(&variables, server), "-", "{variables}");
-                assert_eq!(routes(&variables, "https://hub.test"), "p", "{variables}");
+                assert_eq!(route(&variables, server), "-", "{variables}");
+                assert_eq!(route(&variables, "https://hub.test"), "p", "{variables}");
             }
         }
     }

@@ -28,10 +28,10 @@ pub(super) async fn admit(
     Ok(rebuttal)
 }
 
-/// Asks without a hello, after which the coordinator would send requests.
+/// Asks for the coordinator's quorum. Sends no hello, since that would make the coordinator route requests here.
 async fn ask_quorum(session: &Session) -> Option<CoordinatorFacts> {
     let (mut send, mut receive) = session.open().await.ok()?;
-    send.send(&NodeMessage::Facts(Box::default())).await.ok()?;
+    send.send(&NodeMessage::AskQuorum).await.ok()?;
     match receive.expect(WELCOME_TIMEOUT).await.ok()? {
         CoordinatorMessage::Facts(facts) => Some(*facts),
         _ => None,

@@ -84,20 +84,6 @@ impl Requests {
                 Ok(Ok(bundle)) => pomona_dispatch::send_last(send, &bundle).await,
                 Ok(Err(_)) | Err(_) => Ok(()),
             },
-            StreamRequest::FetchSampling(model) => {
-                match self.store.listed_settings(&model).and_then(|settings| settings.sampling) {
-                    Some(defaults) => pomona_dispatch::send_last(send, &defaults).await,
-                    None => Ok(()),
-                }
-            }
-            StreamRequest::FetchVision(model) => {
-                match self.store.listed_settings(&model).and_then(|settings| settings.vision) {
-                    Some(vision) => {
-                        pomona_dispatch::send_last::<pomona_dispatch::VisionAnswer>(send, &Ok(vision)).await
-                    }
-                    None => Ok(()),
-                }
-            }
             StreamRequest::FetchUsage(cursor) => {
                 match spawn_blocking(move || self.usage_after(&cursor)).await {
                     Ok(Ok(page)) => reply(send, &page).await,

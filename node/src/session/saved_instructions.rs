@@ -8,18 +8,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pomona_common::policy::plan::NodeTarget;
+use pomona_common::protocol::instructions::{Agreed, Instructions};
 use pomona_common::{ClusterId, ModelName, ModelRecord, Watts};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::instructions::{Agreed, Instructed, Instructions};
+use crate::cluster::instructions::Instructed;
 use crate::files::{read_json, write_json};
 use crate::supervisor::Supervisor;
 
 /// Pause after a failed write, as on a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// The [`Instructions`] that hold without a coordinator. Nothing there would end a drain or shedding.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct OnDisk {
@@ -27,7 +29,7 @@ struct OnDisk {
     /// The models that this node should hold.
     target: Option<NodeTarget>,
     /// The cluster's models.
-    catalogue: Vec<ModelRecord>,
+    catalogue: Arc<Vec<ModelRecord>>,
     /// Models that are pinned here or always kept.
     kept: Option<BTreeSet<ModelName>>,
     /// Models that the planner unloads after a time of their own.
@@ -43,17 +45,13 @@ const FILE: &str = "told.json";
 
 /// The cluster's models as the node with this folder last knew them.
 pub fn saved_catalogue(folder: &Path) -> Vec<ModelRecord> {
-    read_json::<OnDisk>(&folder.join(FILE)).unwrap_or_default().catalogue
+    read_json::<OnDisk>(&folder.join(FILE)).unwrap_or_default().catalogue.to_vec()
 }
 
-/// The instructions on disk. Clones share them.
+/// The instructions on disk.
 #[derive(Debug, Clone)]
 pub(crate) struct SavedInstructions {
     written: OnDisk,
-    /// The target at the start, from disk.
-    resumed: Option<NodeTarget>,
-    /// The latest target from a coordinator since.
-    target: watch::Sender<Option<NodeTarget>>,
     path: PathBuf,
 }
 
@@ -70,7 +68,7 @@ impl SavedInstructions {
         } else {
             OnDisk { cluster: Some(cluster), ..OnDisk::default() }
         };
-        Ok(Self { resumed: on_disk.target.clone(), written: on_disk, target: watch::Sender::new(None), path })
+        Ok(Self { written: on_disk, path })
     }
 
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
@@ -78,42 +76,32 @@ impl SavedInstructions {
     }
 
     /// Follows the saved instructions until a coordinator sends others.
-    pub(crate) async fn resume(&mut self, instructed: &Instructed, supervisor: &Supervisor) {
+    pub(crate) async fn resume(&self, instructed: &Instructed, supervisor: &Supervisor) {
         let OnDisk { target, catalogue, kept, timed, power_budget, agreed, .. } = self.written.clone();
-        let versions = (
-            agreed.knobs.as_ref().map(|set| set.version),
-            agreed.fallbacks.as_ref().map(|set| set.version),
-            agreed.slos.as_ref().map(|set| set.version),
-        );
-        instructed.resume(agreed);
-        instructed.set_catalogue(Arc::new(catalogue));
-        instructed.set_timed(timed);
-        instructed.set_comfort(0, power_budget);
-        if let Some(kept) = kept {
-            instructed.set_kept(0, kept);
-        }
-        self.resumed = target.map(|target| resumed(target, supervisor.killed_before.as_ref()));
-        if let Some(target) = self.resumed.clone() {
+        let target = target.map(|target| resumed(target, supervisor.killed_before.as_ref()));
+        if let Some(target) = &target {
             tracing::info!(
                 models = target.models.len(),
-                knobs = versions.0,
-                fallbacks = versions.1,
-                slos = versions.2,
+                knobs = agreed.knobs.as_ref().map(|set| set.version),
+                fallbacks = agreed.fallbacks.as_ref().map(|set| set.version),
+                slos = agreed.slos.as_ref().map(|set| set.version),
                 "starting with the saved cluster settings"
             );
+        }
+
+        let saved = Instructions {
+            target: target.clone(),
+            catalogue,
+            kept,
+            timed,
+            power_budget,
+            agreed,
+            ..Instructions::default()
+        };
+        instructed.take(0, saved);
+        if let Some(target) = target {
             supervisor.follow(target).await;
         }
-    }
-
-    /// Records a coordinator's target; the newest wins.
-    pub(crate) fn learn_target(&self, target: &NodeTarget) {
-        self.target.send_if_modified(|known| {
-            let is_changed = known.as_ref().is_none_or(|known| known.generation < target.generation);
-            if is_changed {
-                *known = Some(target.clone());
-            }
-            is_changed
-        });
     }
 
     /// Writes changes until the stop, and then once more, unless a rented machine removes its folder by then.
@@ -123,22 +111,13 @@ impl SavedInstructions {
         is_rented: impl Fn() -> bool,
         stopped: CancellationToken,
     ) {
-        let mut targets = self.target.subscribe();
         let mut written = self.written;
         loop {
             let is_last = stopped.is_cancelled();
-            let now = {
-                let instructions = instructions.borrow_and_update();
-                OnDisk {
-                    cluster: written.cluster,
-                    target: targets.borrow_and_update().clone().or(self.resumed.clone()),
-                    catalogue: instructions.catalogue.to_vec(),
-                    kept: instructions.kept.clone(),
-                    timed: instructions.timed.clone(),
-                    power_budget: instructions.comfort,
-                    agreed: instructions.agreed.clone(),
-                }
-            };
+            let Instructions { target, catalogue, kept, timed, power_budget, agreed, .. } =
+                instructions.borrow_and_update().clone();
+            let now =
+                OnDisk { cluster: written.cluster, target, catalogue, kept, timed, power_budget, agreed };
             if now != written && !(is_last && is_rented()) {
                 let (path, value) = (self.path.clone(), now.clone());
                 // Disks may be slow, and sessions go on.
@@ -155,7 +134,6 @@ impl SavedInstructions {
             }
             tokio::select! {
                 changed = instructions.changed() => if changed.is_err() { return },
-                _ = targets.changed() => {}
                 () = tokio::time::sleep(RETRY_DELAY), if now != written => {}
                 () = stopped.cancelled() => {}
             }
@@ -163,7 +141,7 @@ impl SavedInstructions {
     }
 }
 
-/// The target at the start. Any later one of a coordinator replaces it, because the cluster may have been set back. A
+/// The target at the start. Its generation 0 tells coordinators that it is from no present plan. A
 /// model that is known to have taken this node down with its engine is left out until then, or it would do so at every
 /// start.
 fn resumed(mut target: NodeTarget, killed_before: Option<&ModelName>) -> NodeTarget {
@@ -182,21 +160,24 @@ mod tests {
 
     use super::*;
 
+    fn with_target(generation: u64) -> Instructions {
+        Instructions {
+            target: Some(NodeTarget { generation, models: BTreeMap::new() }),
+            ..Instructions::default()
+        }
+    }
+
     #[tokio::test]
     async fn latest_instructions_persist_per_cluster() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         let (cluster, other) = (ClusterId::from_bits(1), ClusterId::from_bits(2));
         let saved = SavedInstructions::open(folder.path(), cluster)?;
         let instructed = Instructed::new();
-        for generation in [3, 7, 5] {
-            let models = BTreeMap::new();
-            saved.learn_target(&NodeTarget { generation, models });
-        }
         let knobs = KnobSet { version: 2, ..KnobSet::of(&EngineKnobs::default()) };
-        instructed.agree(0, |agreed| &mut agreed.knobs, knobs.clone());
         let fallbacks = Fallbacks { version: 3, ..Fallbacks::default() };
-        instructed.agree(0, |agreed| &mut agreed.fallbacks, fallbacks.clone());
-        let agreed = instructed.watch().borrow().agreed.clone();
+        let agreed =
+            Agreed { knobs: Some(knobs.clone()), fallbacks: Some(fallbacks.clone()), ..Agreed::default() };
+        instructed.take(1, Instructions { agreed: agreed.clone(), ..with_target(7) });
         // Stopped before the first tick: it is written all the same, unless the machine is rented.
         let stopped = CancellationToken::new();
         stopped.cancel();
@@ -218,9 +199,8 @@ mod tests {
         let saved = SavedInstructions::open(folder.path(), ClusterId::from_bits(1))?;
         let path = saved.path.clone();
         std::fs::create_dir(&path)?;
-        let (generation, models) = (1, BTreeMap::new());
-        saved.learn_target(&NodeTarget { generation, models });
         let (instructed, stopped) = (Instructed::new(), CancellationToken::new());
+        instructed.take(1, with_target(1));
         let mend = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
             std::fs::remove_dir(&path)?;

@@ -6,39 +6,34 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 use pomona_common::model_versions::ModelVersion;
-use pomona_common::vision::VisionSpec;
-use pomona_common::{ModelName, ModelRecord, SamplingDefaults};
+use pomona_common::version_settings::{KEPT_VERSIONS, VersionSettings};
+use pomona_common::{ModelName, ModelRecord};
 use pomona_store::{ModelFolder, StoreError};
 
 use super::record::Records;
 use super::{Versions, folder_of_name};
 
-/// Versions of one model whose settings are kept. A request may have been resolved for one that is replaced since.
-const KEPT_VERSIONS: usize = 3;
-
-/// The settings of one version. A field is `None` while its files cannot be read.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct VersionSettings {
-    pub(crate) sampling: Option<SamplingDefaults>,
-    /// `Some(None)` if the model is blind.
-    pub(crate) vision: Option<Option<VisionSpec>>,
-    /// Read with the sampling, and not again: it takes the whole tokenizer's file.
-    pub(crate) fingerprint: Option<String>,
+/// What was read from the files of one version.
+#[derive(Debug, Clone)]
+pub(super) struct FromFiles {
+    pub(super) settings: VersionSettings,
+    /// Read once with the settings: it takes the whole tokenizer's file.
+    pub(super) fingerprint: Option<String>,
 }
 
-impl VersionSettings {
-    fn is_complete(&self) -> bool {
-        self.sampling.is_some() && self.vision.is_some()
-    }
-
-    fn read_missing(&mut self, folder: &Path, model: &ModelRecord) {
-        if self.sampling.is_none() {
-            self.sampling = pomona_store::sampling_defaults(folder).ok();
-            self.fingerprint = fingerprint(folder, model);
-        }
-        if self.vision.is_none() {
-            self.vision = read_vision(folder, &model.name);
-        }
+impl FromFiles {
+    /// `None` while the files cannot be read.
+    fn of(folder: &Path, model: &ModelRecord) -> Option<Self> {
+        let sampling = pomona_store::sampling_defaults(folder).ok()?;
+        let vision = match pomona_store::vision_spec(folder) {
+            Ok(vision) => vision,
+            Err(StoreError::Io { .. }) => return None,
+            Err(error @ StoreError::Invalid { .. }) => {
+                tracing::warn!(model = %model.name, %error, "the model's vision tower cannot be used");
+                None
+            }
+        };
+        Some(Self { settings: VersionSettings { sampling, vision }, fingerprint: fingerprint(folder, model) })
     }
 }
 
@@ -48,17 +43,6 @@ pub fn fingerprint(folder: &Path, model: &ModelRecord) -> Option<String> {
     Some(pomona_api::fingerprint(&model.digests, &text, &pomona_store::sampling_defaults(folder).ok()?))
 }
 
-fn read_vision(folder: &Path, model: &ModelName) -> Option<Option<VisionSpec>> {
-    match pomona_store::vision_spec(folder) {
-        Ok(vision) => Some(vision),
-        Err(StoreError::Io { .. }) => None,
-        Err(error @ StoreError::Invalid { .. }) => {
-            tracing::warn!(%model, %error, "the model's vision tower cannot be used");
-            Some(None)
-        }
-    }
-}
-
 /// The settings of each model's latest versions, the current one first.
 #[derive(Debug, Default)]
 pub(super) struct SettingsByVersion(Mutex<BTreeMap<ModelName, VecDeque<Entry>>>);
@@ -66,7 +50,7 @@ pub(super) struct SettingsByVersion(Mutex<BTreeMap<ModelName, VecDeque<Entry>>>)
 #[derive(Debug)]
 struct Entry {
     version: ModelVersion,
-    settings: VersionSettings,
+    read: FromFiles,
 }
 
 impl Entry {
@@ -76,23 +60,19 @@ impl Entry {
 }
 
 impl SettingsByVersion {
-    pub(super) fn get(&self, record: &ModelRecord) -> Option<VersionSettings> {
+    pub(super) fn get(&self, record: &ModelRecord) -> Option<FromFiles> {
         let models = self.0.lock();
         let entry = models.get(&record.name)?.iter().find(|entry| entry.version.record == *record)?;
-        Some(entry.settings.clone())
+        Some(entry.read.clone())
     }
 
-    /// The settings of the version that a name means among those `listed`. A next version's reserved name means the
-    /// current one once it is promoted.
-    pub(super) fn by_name(&self, listed: &Versions, name: &ModelName) -> Option<VersionSettings> {
-        let version = match name.next_version_of() {
-            Some(model) => {
-                let versions = listed.get(&model)?;
-                versions.next.as_ref().or(versions.current.as_ref())?
-            }
-            None => listed.get(name)?.current.as_ref()?,
-        };
-        self.of_version(version)
+    /// The settings of all `listed` versions. A next version's stand under its reserved name.
+    pub(super) fn by_name(&self, listed: &Versions) -> BTreeMap<ModelName, VersionSettings> {
+        let named = listed.iter().flat_map(|(model, versions)| {
+            let next = versions.next.iter().map(|version| (model.next_version(), version));
+            next.chain(versions.current.iter().map(|version| (model.clone(), version)))
+        });
+        named.filter_map(|(name, version)| Some((name, self.of_version(version)?.settings))).collect()
     }
 
     /// Reads the missing settings of the versions that a scan has found, and forgets removed models.
@@ -110,29 +90,26 @@ impl SettingsByVersion {
     }
 
     fn update_version(&self, folder: &Path, version: &ModelVersion, records: &Records) {
-        let mut settings = self.of_version(version).unwrap_or_default();
-        if !settings.is_complete() {
-            let mut read = settings.clone();
-            read.read_missing(folder, &version.record);
-            // Another program may have replaced the files since the scan saw them.
-            if records.has_files_of(folder, &version.record) {
-                settings = read;
-            }
+        // Another program may have replaced the files since the scan saw them.
+        let read_now = || {
+            FromFiles::of(folder, &version.record).filter(|_| records.has_files_of(folder, &version.record))
+        };
+        if let Some(read) = self.of_version(version).or_else(read_now) {
+            self.insert(version, read);
         }
-        self.insert(version, settings);
     }
 
-    fn of_version(&self, version: &ModelVersion) -> Option<VersionSettings> {
+    fn of_version(&self, version: &ModelVersion) -> Option<FromFiles> {
         let models = self.0.lock();
         let entry = models.get(&version.record.name)?.iter().find(|entry| entry.is_of(version))?;
-        Some(entry.settings.clone())
+        Some(entry.read.clone())
     }
 
-    fn insert(&self, version: &ModelVersion, settings: VersionSettings) {
+    fn insert(&self, version: &ModelVersion, read: FromFiles) {
         let mut models = self.0.lock();
         let entries = models.entry(version.record.name.clone()).or_default();
         entries.retain(|entry| !entry.is_of(version));
-        entries.push_front(Entry { version: version.clone(), settings });
+        entries.push_front(Entry { version: version.clone(), read });
         entries.truncate(KEPT_VERSIONS);
     }
 }
@@ -164,7 +141,7 @@ mod tests {
     /// A version's temperature, and whether it sees.
     fn settings_of(store: &Store, record: &ModelRecord) -> (Option<f64>, bool) {
         let settings = store.settings(record).unwrap();
-        (settings.sampling.unwrap().get("temperature"), settings.vision.unwrap().is_some())
+        (settings.sampling.get("temperature"), settings.vision.is_some())
     }
 
     #[tokio::test]
@@ -209,13 +186,11 @@ mod tests {
         let temperatures = || {
             let results = ScanResults::default();
             store.maintain(&results);
-            let listed = results.versions.borrow().clone();
-            [name.clone(), name.next_version()].map(|name| {
-                store.settings.by_name(&listed, &name).unwrap().sampling.unwrap().get("temperature")
-            })
+            let settings = store.settings.by_name(&results.versions.borrow());
+            [name.clone(), name.next_version()].map(|name| settings.get(&name)?.sampling.get("temperature"))
         };
         assert_eq!(temperatures(), [Some(0.5), Some(0.25)]);
         next_version::promote(models.path(), &name).unwrap();
-        assert_eq!(temperatures(), [Some(0.25), Some(0.25)]);
+        assert_eq!(temperatures(), [Some(0.25), None]);
     }
 }

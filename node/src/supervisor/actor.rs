@@ -36,9 +36,9 @@ use super::settings::Settings;
 use super::status::EngineStatus;
 use super::view::EngineView;
 use super::{Message, Setup};
-use crate::cluster::instructions::Instructions;
 use crate::kv::sockets::KvSockets;
 use crate::store::{Store, Versions};
+use pomona_common::protocol::instructions::Instructions;
 
 /// Interval between requests for the engine's report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -370,7 +370,12 @@ impl Actor {
         }
         let has_models = self.has_models();
         let is_running_batch = self.is_running_paced_work();
-        self.settings.on_tick(&self.shared.machine, is_running_batch, self.sequences.has_agents(), has_models);
+        self.settings.on_tick(
+            &self.shared.machine,
+            is_running_batch,
+            self.sequences.has_agents(),
+            has_models,
+        );
         self.configure_engine();
         self.sequences.set_agent_pace(self.engine.process().and(self.settings.agent_pace()));
         if let Some(engine) = self.engine.process() {

@@ -273,7 +273,7 @@ impl DeviceLoss {
                 let tokens = lost.request.length().max(limits.bounded(model, None).unwrap_or(0));
                 match limits.refusal_at(model, tokens).filter(|_| self.is_hopeless(lost)) {
                     Some(refusal) => Failure::GpuLimited(GpuRefusal { has_ended_engine: true, ..refusal }),
-                    None => Failure::DeviceFailed { detail, too_long: None },
+                    None => Failure::DeviceFailed { detail },
                 }
             }
         }

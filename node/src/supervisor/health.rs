@@ -96,7 +96,9 @@ impl Health {
             GenerationEvent::Failed(Failure::EngineLost) if models.is_any_reloading() => {
                 self.watchdog.answered()
             }
-            GenerationEvent::Failed(failure @ (Failure::Internal { .. } | Failure::EngineLost)) => {
+            GenerationEvent::Failed(
+                failure @ (Failure::Internal { .. } | Failure::SpoiledAnswer | Failure::EngineLost),
+            ) => {
                 engine.kill_wedged(&format!("it generates no tokens: {failure}"));
             }
             // The model's weights or the chip are at fault, so a new engine would fail in the same way.

@@ -6,8 +6,8 @@ use pomona_common::{MachineRole, ModelName};
 use tokio::sync::watch;
 
 use super::machine_now::MachineNow;
-use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
+use pomona_common::protocol::instructions::Instructions;
 
 pub(super) struct IdlePolicy {
     pub(super) keys: Keys,

@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use pomona_common::machine::report::EngineReport;
-use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::engine::EngineEvent;
 use pomona_common::{Class, Failure, ModelName, ModelRecord, Request, Task};
 use pomona_node_decide::reload::Remedy;
@@ -82,7 +81,7 @@ impl Models {
 
     /// Adopts a target, unless it is outdated. Returns whether it did.
     pub(super) fn set_target(&mut self, generation: u64, models: Target) -> bool {
-        if !NodeTarget::replaces(generation, self.target_generation.unwrap_or(0)) {
+        if self.target_generation == Some(u64::MAX) {
             return false;
         }
         self.target_generation = Some(generation);

@@ -510,7 +510,7 @@ mod tests {
         }
 
         let last = |sent: &mut mpsc::Receiver<_>| std::iter::from_fn(|| sent.try_recv().ok()).last();
-        assert_eq!(last(&mut of_bad), Some(GenerationEvent::Failed(Failure::suspected_prompt())));
+        assert_eq!(last(&mut of_bad), Some(GenerationEvent::Failed(Failure::SuspectedPrompt)));
         assert_matches!(
             last(&mut of_bystander),
             Some(GenerationEvent::Failed(Failure::ModelNotLoaded { .. }))

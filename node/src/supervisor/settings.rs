@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::machine_now::MachineNow;
 use super::process::EngineProcess;
 use super::view::EngineView;
-use crate::cluster::instructions::Instructions;
+use pomona_common::protocol::instructions::Instructions;
 
 pub(crate) use features::Features;
 use overrides::Overrides;
@@ -106,15 +106,13 @@ impl Settings {
         }
     }
 
-    /// Takes the disk cache's settings, and knobs and service levels: those on trial, else the cluster's, else the
-    /// configuration's.
+    /// Takes the disk cache's settings, and knobs and service levels: the cluster's, else the configuration's.
     fn follow_sources(&mut self) {
         self.wanted.disk_cache.clone_from(&self.features.disk_cache.borrow());
 
         let now = self.instructions.borrow();
         self.overrides.warn(now.agreed.knobs.as_ref(), now.agreed.slos.as_ref());
-        let set = now.trial_knobs.as_ref().or(now.agreed.knobs.as_ref());
-        let agreed = set.map(|set| self.knobs.with(set));
+        let agreed = now.agreed.knobs.as_ref().map(|set| self.knobs.with(set));
         let knobs = agreed.as_ref().unwrap_or(&self.knobs).shed(now.shedding);
         self.wanted.knobs = if self.is_on_battery { knobs.without_overflow_slots() } else { knobs };
         self.wanted.slos.clone_from(now.agreed.slos.as_ref().unwrap_or(&self.slos));
@@ -125,12 +123,18 @@ impl Settings {
     }
 
     /// Follows the machine's readings, also without an engine.
-    pub(super) fn on_tick(&mut self, machine: &MachineNow, is_running_batch: bool, has_agents: bool, has_models: bool) {
-        let comfort = self.instructions.borrow().comfort;
+    pub(super) fn on_tick(
+        &mut self,
+        machine: &MachineNow,
+        is_running_batch: bool,
+        has_agents: bool,
+        has_models: bool,
+    ) {
+        let budget = self.instructions.borrow().power_budget;
         let works = is_running_batch && self.shed_level() < ShedLevel::Pause;
-        self.wanted.batch_pace = self.pacer.look(machine.warmth(), comfort, works, machine.read_at());
+        self.wanted.batch_pace = self.pacer.look(machine.warmth(), budget, works, machine.read_at());
         if let Some(pacer) = &mut self.agent_pacer {
-            self.wanted.agent_pace = pacer.look(machine.warmth(), comfort, has_agents, machine.read_at());
+            self.wanted.agent_pace = pacer.look(machine.warmth(), budget, has_agents, machine.read_at());
         }
         self.wanted.is_short_of_memory = machine.is_short_of_memory();
 
@@ -193,8 +197,13 @@ impl Settings {
 
     /// Publishes why batch work gets no time, by what the engine was told. Call it after the engine's report is in the view.
     pub(super) fn describe(&self, view: &mut EngineView, machine: &MachineNow) {
-        let spent_budget = self.instructions.borrow().comfort.filter(|_| self.sent.batch_pace == 0);
-        let cause = StallCause::of(self.sent.is_short_of_memory, self.shed_level(), spent_budget, machine.warmth().watts);
+        let spent_budget = self.instructions.borrow().power_budget.filter(|_| self.sent.batch_pace == 0);
+        let cause = StallCause::of(
+            self.sent.is_short_of_memory,
+            self.shed_level(),
+            spent_budget,
+            machine.warmth().watts,
+        );
 
         // The engine's report shows a stall until its next one, and needs its cause for as long.
         view.stall_cause = cause.or(view.stall_cause.filter(|_| view.stalled_since.is_some()));
@@ -229,7 +238,7 @@ impl Settings {
         Some(TuningConditions {
             power,
             is_laptop: machine.has_battery(),
-            budget: now.comfort,
+            budget: now.power_budget,
             is_short_of_memory,
             is_draining: now.is_draining,
         })

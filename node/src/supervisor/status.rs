@@ -73,7 +73,12 @@ impl EngineStatus {
         self.is_probed = true;
     }
 
-    pub(super) fn on_report(&mut self, report: EngineReport, speeds: ModelSpeeds, steps_percent: Option<u32>) {
+    pub(super) fn on_report(
+        &mut self,
+        report: EngineReport,
+        speeds: ModelSpeeds,
+        steps_percent: Option<u32>,
+    ) {
         let since = self.stalled_since.unwrap_or_else(Instant::now);
         self.stalled_since = (report.standing() > 0).then_some(since);
         self.report = Some(Arc::new(report));

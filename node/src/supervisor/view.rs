@@ -9,7 +9,6 @@ use pomona_common::machine::gpu_limits::GpuLimits;
 use pomona_common::machine::report::{EngineReport, blocked_text};
 use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::model_versions::TestLoad;
-use pomona_common::policy::knobs::BATCH_STEP_SHARE;
 use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
@@ -99,17 +98,16 @@ impl EngineView {
         NodeFacts {
             stall_cause: self.stall_cause,
             prefills: self.prefills.clone(),
-            uses: Some(self.uses.clone()),
+            uses: self.uses.clone(),
             parked,
             failed_loads: self.failed_loads.clone(),
             gpu_limits: self.gpu_limits.clone(),
             best_prefill_ms: self.best_prefill_ms.clone(),
             busiest_callers: self.busiest_callers.clone(),
-            surplus_answers: Some(self.surplus_answers.clone()),
+            surplus_answers: self.surplus_answers.clone(),
             dormant: self.dormant.keys().cloned().collect(),
             illness: self.illness,
             selftest_problem: self.selftest_problem.clone(),
-            default_step_share: Some(BATCH_STEP_SHARE),
             ..NodeFacts::default()
         }
     }

@@ -111,7 +111,8 @@ impl Fetcher {
 
     /// Sets the cluster's models, as a connected coordinator lists them. The copies of other models end.
     pub(crate) fn set_catalogue(&self, catalogue: &[ModelRecord]) {
-        self.listed.send_replace(Some(catalogue.iter().map(|record| record.name.clone()).collect()));
+        let names = catalogue.iter().map(|record| record.name.clone()).collect();
+        self.listed.send_if_modified(|listed| listed.replace(names) != *listed);
     }
 
     /// Has the hub asked first from now on.

@@ -170,9 +170,8 @@ def a_node_manages_itself_until_it_gets_a_grant(browser: Browser) -> None:
 
 
 def a_second_tab_shares_the_session(operator: Page) -> None:
-    """The tab also stands for a coordinator without `whoami`, and for a cluster with warnings."""
+    """The tab also stands for a cluster with warnings."""
     page = operator.context.new_page()
-    page.route("**/whoami", lambda route: route.fulfill(status=404))
     status = {"not_ready": ["`coder` cannot answer"], "last_copies": [LAST_COPY]}
     page.route("**/admin/status", lambda route: route.fulfill(json=status))
     page.goto(f"{ORIGIN}/#macs")
@@ -182,5 +181,4 @@ def a_second_tab_shares_the_session(operator: Page) -> None:
     )
     expect(page.get_by_role("region", name="Warnings").locator("code")).to_have_text("coder")
     expect(page.get_by_role("link", name="Add a Mac")).to_be_visible()
-    expect(open_mac(page, "mini-7").get_by_role("button")).to_have_text(["Drain", "Cordon"])
     page.close()

@@ -24,7 +24,6 @@ with sync_playwright() as playwright:
     overview.tools_get_their_settings(tab)
     overview.settings_have_the_context_and_the_teams_address(tab)
     overview.a_dead_endpoint_is_not_closed(tab)
-    overview.old_bookmarks_lead_to_their_content(tab)
     overview.a_hot_laptop_hands_over(tab)
     activity.moved_answers_are_listed(tab, overview.STREAMS)
     activity.a_new_view_opens_at_its_top(tab)

@@ -192,12 +192,6 @@ def answering(body: object) -> Callable[[Route], None]:
     return lambda route: route.fulfill(body=json.dumps(body))
 
 
-def old_bookmarks_lead_to_their_content(page: Page) -> None:
-    for bookmark, view in (("batches", "Activity"), ("rented", "Macs"), ("usage", "Keys"), ("running", "Overview")):
-        page.goto(f"{ORIGIN}/#{bookmark}")
-        expect(page).to_have_title(f"{view} · Pomona")
-
-
 def a_hot_laptop_hands_over(page: Page) -> None:
     # An idle laptop opens few batch slots, so the rack would get the rest of the burst.
     pomona("fallback", "set", "batch=laptop")

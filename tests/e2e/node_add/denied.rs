@@ -1,10 +1,11 @@
 //! `pomona node add` between two Macs whose services are denied the local network.
 
 use pomona_tests::lan::{Denial, Lan};
+use pomona_tests::ssh_host::{START_NODE, SshHost};
 use pomona_tests::{MODEL, Machine, SOON, eventually};
 use serde_json::json;
 
-use super::{Host, START_NODE};
+use super::Host;
 
 /// Starts it as a denied service, while its commands stay exempt.
 fn restart(desk: &mut Machine, denial: &Denial) {
@@ -29,10 +30,10 @@ fn a_denial_keeps_the_installation_and_the_next_run_goes_on() {
     desk.set("POMONA_MDNS", "false");
     desk.pull_model();
     restart(&mut desk, &at_desk);
-    let host = Host::start_at(Some(&lan.host("10.77.0.11")), "10.77.0.11");
+    let host = Host(SshHost::start_at(Some(&lan.host("10.77.0.11")), "10.77.0.11"));
     let variables = at_mini.variables().map(|(name, value)| format!("{name}='{value}'")).join(" ");
     host.service_manager(&format!("export {variables}\n{START_NODE}"));
-    desk.set("PATH", format!("{}:{}", host.path("client").display(), std::env::var("PATH").unwrap()));
+    desk.set("PATH", host.search_path());
     let package = host.package("");
     let add = ["node", "add", "mini", "--name", "mini", "--package", package.as_str()];
     let refusal = |desk: &Machine, machine: &str| {

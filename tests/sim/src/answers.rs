@@ -187,7 +187,7 @@ impl<P: Copy + Eq> Answer<P> {
             }
             None if now >= self.since + timeout => {
                 let failure = if self.too_large {
-                    Failure::TooLarge { needed: 0, budget: 0 }
+                    Failure::ContextExceeded { tokens: 0, context: 0 }
                 } else {
                     Failure::Overloaded { detail: "no free place".into(), retry_after_s: 5 }
                 };
@@ -359,8 +359,7 @@ impl<P: Copy + Eq> Answers<P> {
         match answer.stage {
             Stage::Asked(ask, _) if ask.0 == place => {
                 if let GenerationEvent::Failed(failure) = &event {
-                    answer.too_large |=
-                        matches!(failure, Failure::TooLarge { .. } | Failure::ContextExceeded { .. });
+                    answer.too_large |= matches!(failure, Failure::ContextExceeded { .. });
                     answer.refused.push(ask);
                     answer.stage = Stage::Unrouted(now);
                     return Vec::new();

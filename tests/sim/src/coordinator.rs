@@ -20,13 +20,15 @@ use pomona_common::machine::speed::ModelSpeeds;
 use pomona_common::policy::spending::{Batch, Charged, IngressId};
 use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::instructions::Instructions;
 use pomona_common::protocol::node_facts::NodeFacts;
-use pomona_common::{Audience, ModelRecord, NodeId, Request, Shedding, limits};
+use pomona_common::protocol::store_listing::StoreListing;
+use pomona_common::{Audience, ModelRecord, NodeId, Request, limits};
 use pomona_decide::dispatch::{InFlightRequests, RequestKind, shows_people};
 use pomona_decide::gates::are_counted;
 use pomona_decide::{
     ClusterState, Command, GateWatch, Inventory, Ladder, NodeInventory, NodeSessionView, NodeSignals,
-    PlanningDelay, Presence, Telemetry, apply, lease, plan, presence,
+    PlanningDelay, Presence, Telemetry, apply, instructions, lease, plan, presence,
 };
 use pomona_routing::{Affinity, ReportAge};
 
@@ -67,10 +69,9 @@ pub struct Connected {
     /// Identifies the node's current process.
     instance: u64,
     since: u64,
-    sent_generation: Option<u64>,
-    sent_kept: Vec<pomona_common::ModelName>,
+    /// The instructions that were sent last, and the log index at which they were last compared.
+    sent: Option<(Instructions, usize)>,
     sent_evict: bool,
-    sent_shedding: Option<Shedding>,
 }
 
 impl Connected {
@@ -187,7 +188,7 @@ impl Coordinator {
                 audience: connected.audience,
                 joules_per_token: self.telemetry.joules_per_token(*id, awake / 1000),
                 // Simulated nodes have one version of each model, and copy no weights.
-                versions: &BTreeMap::new(),
+                store: &StoreListing::default(),
                 is_far: false,
                 removed: &BTreeSet::new(),
                 progress: &[],
@@ -335,24 +336,14 @@ impl Coordinator {
         for (id, connected) in &mut self.sessions {
             let mut send =
                 |message| effects.push(Effect::Send(*id, Wire::FromCoordinator(Box::new(message))));
-            if let Some(target) = self.state.plan.nodes.get(id)
-                && connected.sent_generation != Some(target.generation)
-            {
-                connected.sent_generation = Some(target.generation);
-                send(CoordinatorMessage::Target(target.clone()));
-            }
-            let policies = self.state.placement.policies.iter();
-            let kept = policies.filter(|(_, policy)| policy.keeps_on(*id)).map(|(model, _)| model);
-            if !kept.clone().eq(&connected.sent_kept) {
-                connected.sent_kept = kept.cloned().collect();
-                let models = connected.sent_kept.iter().cloned().collect();
-                send(CoordinatorMessage::Kept { applied: self.state.recent.index(), models });
-            }
-            let shedding = self.state.shedding(*id);
-            if connected.sent_shedding != Some(shedding) {
-                connected.sent_shedding = Some(shedding);
-                let applied = self.applied as u64;
-                send(CoordinatorMessage::Shedding { applied, shedding });
+            if connected.sent.as_ref().is_none_or(|(_, compared_at)| *compared_at != self.applied) {
+                // Simulated nodes read neither their power budget nor their drain from here.
+                let wanted = instructions(&self.state, *id, "", 0);
+                let former = connected.sent.replace((wanted.clone(), self.applied));
+                if former.is_none_or(|(former, _)| former != wanted) {
+                    let position = self.applied as u64;
+                    send(CoordinatorMessage::Instructions { position, instructions: Box::new(wanted) });
+                }
             }
             let charged = self.state.keys.charged.get(&IngressId::Node(*id));
             let charged = charged.map(|counted| counted.latest);
@@ -467,10 +458,8 @@ impl Coordinator {
             sent_spent: None,
             instance: 0,
             since,
-            sent_generation: None,
-            sent_kept: Vec::new(),
+            sent: None,
             sent_evict: false,
-            sent_shedding: None,
         };
         self.sessions.insert(node, connected);
     }
@@ -530,27 +519,27 @@ impl Coordinator {
             return Vec::new();
         };
         match message {
-            NodeMessage::Hello { models, instance, .. } => {
-                (connected.stored, connected.instance) = (models, instance)
+            NodeMessage::Hello(hello) => {
+                (connected.stored, connected.instance) =
+                    (hello.store.models().cloned().collect(), hello.instance)
             }
-            NodeMessage::Store { models } => connected.stored = models,
-            NodeMessage::Report(mut report) => {
-                self.telemetry.ingest(awake / 1000, node, &mut report);
+            NodeMessage::Store(store) => connected.stored = store.models().cloned().collect(),
+            NodeMessage::Report(report) => {
+                let mut report = *report;
+                self.telemetry.ingest(awake / 1000, node, &mut report.readings);
                 let own = open.into_iter().filter(|(target, _)| *target == node);
                 connected.open_at_report = own.map(|(_, kind)| kind).collect();
                 connected.people_seen_at =
-                    shows_people(&report).then_some(awake).or(connected.people_seen_at);
-                connected.report = Some((awake, Arc::from(report)));
+                    shows_people(&report.readings).then_some(awake).or(connected.people_seen_at);
+                connected.report = Some((awake, Arc::new(report.readings)));
+                connected.gate_counters = Some(Arc::new(report.gate_counters));
+                connected.audience = Audience::of(node, report.declines);
+                connected.facts = report.facts;
+                connected.speeds = Some(report.speeds);
+                connected.model_speeds = report.model_speeds;
+                connected.capacity = report.capacity;
             }
-            NodeMessage::GateCounters(gate_counters) => {
-                connected.gate_counters = Some(Arc::new(*gate_counters))
-            }
-            NodeMessage::Declines(declines) => connected.audience = Audience::of(node, declines),
-            NodeMessage::Facts(facts) => connected.facts = *facts,
             NodeMessage::Spent(batch) => connected.spent = Some(batch),
-            NodeMessage::Speeds(speeds) => connected.speeds = Some(speeds),
-            NodeMessage::ModelSpeeds(speeds) => connected.model_speeds = speeds,
-            NodeMessage::Capacity(capacity) => connected.capacity = *capacity,
             NodeMessage::Evicted => return vec![Effect::Commit(Command::RevokeNode { node, now_s })],
             _ => {}
         }

@@ -171,7 +171,7 @@ impl Engine {
         self.copies.forget(model);
         self.steadiness.forget(model);
         let failed = |sequence: Sequence| {
-            let failure = Failure::ModelNotLoaded { model: model.to_string(), detail: "unloaded".into() };
+            let failure = Failure::not_loaded(model, "unloaded");
             (sequence.asked, GenerationEvent::Failed(failure))
         };
         let ended: Vec<EngineEvent> =

@@ -17,9 +17,11 @@ use std::time::Duration;
 use pomona_clocks::SleepWatch;
 use pomona_common::machine::gate_counters::GateCounters;
 use pomona_common::machine::report::{NodeReport, REPORT_VERSION};
-use pomona_common::policy::plan::NodeTarget;
-use pomona_common::protocol::control::{CoordinatorMessage, NodeMessage};
+use pomona_common::model_versions::{ModelVersion, ModelVersions};
+use pomona_common::protocol::control::{CoordinatorMessage, Hello, NodeMessage, Report};
 use pomona_common::protocol::generation::GenerationEvent;
+use pomona_common::protocol::instructions::Instructions;
+use pomona_common::protocol::store_listing::StoreListing;
 use pomona_common::unit::{Bytes, Reading};
 use pomona_common::{
     Class, EngineKnobs, ModelName, ModelRecord, NodeId, Request, Share, ShedLevel, Shedding,
@@ -70,8 +72,9 @@ pub struct Node {
     pub engine: Engine,
     /// Answers of its own endpoint.
     pub answers: Answers<IngressTarget>,
-    /// Current shedding level and its log index.
-    shedding: (u64, Shedding),
+    /// The position of its newest instructions.
+    position: u64,
+    shedding: Shedding,
     pacer: Pacer,
     passed: u64,
     reported: u64,
@@ -167,7 +170,8 @@ impl Node {
             engine: Engine::new(knobs.clone(), 0),
             answers: Answers::default(),
             knobs,
-            shedding: Default::default(),
+            position: 0,
+            shedding: Shedding::default(),
             pacer: Pacer::default(),
             passed: 0,
             reported: 0,
@@ -315,30 +319,38 @@ impl Node {
 
     /// Messages sent every second.
     fn reports(&mut self, now: u64) -> Vec<Effect> {
-        let report = NodeMessage::Report(Box::new(self.report(now)));
-        let (answers, first_tokens) = self.engine.first_tokens();
-        let gate_counters = NodeMessage::GateCounters(Box::new(GateCounters {
-            swapped_out: Reading::Measured(Bytes(self.mac.swapped_out as u64)),
-            kills: self.kills.clone(),
-            answers,
-            first_tokens,
-        }));
-        let speeds = NodeMessage::Speeds(self.engine.speeds());
-        let model_speeds =
-            NodeMessage::ModelSpeeds(self.diagnosis.slowness.correct(self.engine.model_speeds()));
-        let capacity = NodeMessage::Capacity(Box::new(self.dormancy.add_to_capacity(self.engine.capacity())));
-        let facts = NodeMessage::Facts(Box::new(self.facts(now)));
+        let report = self.whole_report(now);
         let mut effects = Vec::new();
         for to in self.sessions.keys() {
             let spent = self.quota.unsent_batch(*to).map(NodeMessage::Spent);
-            let messages = [report.clone(), gate_counters.clone(), speeds.clone(), model_speeds.clone()]
-                .into_iter()
-                .chain([capacity.clone()])
-                .chain(spent);
-            let messages = [facts.clone()].into_iter().chain(messages);
+            let messages = [report.clone()].into_iter().chain(spent);
             effects.extend(messages.map(|message| Effect::Send(*to, Wire::FromNode(Box::new(message)))));
         }
         effects
+    }
+
+    fn whole_report(&mut self, now: u64) -> NodeMessage {
+        let readings = self.report(now);
+        let (answers, first_tokens) = self.engine.first_tokens();
+        let swapped_out = Reading::Measured(Bytes(self.mac.swapped_out as u64));
+        NodeMessage::Report(Box::new(Report {
+            readings,
+            gate_counters: GateCounters { swapped_out, kills: self.kills.clone(), answers, first_tokens },
+            speeds: self.engine.speeds(),
+            model_speeds: self.diagnosis.slowness.correct(self.engine.model_speeds()),
+            capacity: self.dormancy.add_to_capacity(self.engine.capacity()),
+            facts: self.facts(now),
+            declines: self.declines_since.is_some(),
+            ..Report::default()
+        }))
+    }
+
+    pub fn store_listing(&self) -> StoreListing {
+        let listed = |record: &ModelRecord| {
+            let version = ModelVersion { record: record.clone(), files: String::new(), replaces: Vec::new() };
+            (record.name.clone(), ModelVersions { current: Some(version), ..ModelVersions::default() })
+        };
+        StoreListing { versions: self.stored.iter().map(listed).collect(), ..StoreListing::default() }
     }
 
     fn report(&mut self, now: u64) -> NodeReport {
@@ -368,20 +380,10 @@ impl Node {
         let end = End { session, last_received: awake };
         self.sessions.insert(number, end);
         self.quota.begins(number);
-        let hello = NodeMessage::Hello {
-            name: String::new(),
-            version: String::new(),
-            instance: self.machine.boots,
-            models: self.stored.clone(),
-        };
-        let woke = self.slept_ms.map(|slept_ms| NodeMessage::Woke { slept_ms });
-        let report = NodeMessage::Report(Box::new(self.report(now)));
-        let declines = self.declines_since.map(|_| NodeMessage::Declines(true));
-        [Some(hello), woke, declines, Some(report)]
-            .into_iter()
-            .flatten()
-            .map(|message| Effect::Send(number, Wire::FromNode(Box::new(message))))
-            .collect()
+        let (instance, slept_ms) = (self.machine.boots, self.slept_ms);
+        let hello = Hello { instance, slept_ms, store: self.store_listing(), ..Hello::default() };
+        let messages = [NodeMessage::Hello(Box::new(hello)), self.whole_report(now)];
+        messages.map(|message| Effect::Send(number, Wire::FromNode(Box::new(message)))).into()
     }
 
     /// Ends a session: cancels its answers here, and moves those that it had for clients here elsewhere.
@@ -447,7 +449,7 @@ impl Node {
                 retry_after_s: 10,
             }));
         }
-        let shed_level = self.shedding.1.shed_level;
+        let shed_level = self.shedding.shed_level;
         let is_held =
             shed_level > ShedLevel::Normal && (request.resume.is_empty() || shed_level >= ShedLevel::Pause);
         if request.class == Class::Batch && is_held {
@@ -461,21 +463,11 @@ impl Node {
 
     fn obey(&mut self, coordinator: u64, message: CoordinatorMessage, now: u64) -> Vec<Effect> {
         match message {
-            CoordinatorMessage::Target(target)
-                if NodeTarget::replaces(target.generation, self.generation) =>
+            CoordinatorMessage::Instructions { position, instructions }
+                if Instructions::replaces(position, self.position) && !self.gone =>
             {
-                self.went_back |= target.generation < self.generation;
-                self.generation = target.generation;
-                self.set_target(target.models.into_keys().collect(), now)
-            }
-            CoordinatorMessage::Kept { models, .. } => {
-                self.dormancy.kept = models;
-                Vec::new()
-            }
-            CoordinatorMessage::Shedding { applied, shedding } if applied >= self.shedding.0 => {
-                self.shedding = (applied, shedding);
-                self.engine.set_knobs(self.knobs.shed(shedding));
-                Vec::new()
+                self.position = position;
+                self.take_instructions(*instructions, now)
             }
             CoordinatorMessage::Spent { applied, spent, charged } => {
                 let now_s = self.now_s(now);
@@ -495,10 +487,27 @@ impl Node {
         }
     }
 
+    fn take_instructions(
+        &mut self,
+        Instructions { target, kept, shedding, .. }: Instructions,
+        now: u64,
+    ) -> Vec<Effect> {
+        self.dormancy.kept = kept.unwrap_or_default();
+        if std::mem::replace(&mut self.shedding, shedding) != shedding {
+            self.engine.set_knobs(self.knobs.shed(shedding));
+        }
+        let Some(target) = target.filter(|target| target.generation != self.generation) else {
+            return Vec::new();
+        };
+        self.went_back |= target.generation < self.generation;
+        self.generation = target.generation;
+        self.set_target(target.models.into_keys().collect(), now)
+    }
+
     /// Restarts the engine: started answers continue elsewhere, others are requested again, models are reloaded.
     pub fn crash(&mut self, now: u64) -> Vec<Effect> {
         let mut effects = self.catch_up(now);
-        let fresh = Engine::new(self.knobs.shed(self.shedding.1), self.machine.running(now) * 1000);
+        let fresh = Engine::new(self.knobs.shed(self.shedding), self.machine.running(now) * 1000);
         let mut old = std::mem::replace(&mut self.engine, fresh);
         (self.engine.tokens, self.engine.prefilled) = (old.tokens, old.prefilled);
         (self.engine.cached, self.engine.restored) = (old.cached, old.restored);

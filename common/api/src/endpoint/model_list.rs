@@ -13,7 +13,7 @@ use crate::access::Caller;
 use crate::backend::context_limit::usable_context;
 use crate::backend::default_model::find_model_for;
 use crate::backend::naming::listed;
-use crate::backend::vision_lookup::{each_sees, sees};
+use crate::backend::sees;
 use crate::backend::{Backend, origin_of};
 use crate::http::error::{Dialect, ErrorReply, json_response};
 use crate::protocols::ollama::timestamp;
@@ -39,9 +39,8 @@ pub(super) async fn list<B: Backend>(
         models.extend(allowed.map(|(model, _)| (DEFAULT_ALIAS.to_owned(), model)));
     }
 
-    let visions = each_sees(&*backend, &models).await;
     let origin = origin_of(&*backend, &caller);
-    let models: Vec<_> = models.iter().zip(visions).collect();
+    let models: Vec<_> = models.iter().map(|listed| (listed, sees(&*backend, &listed.1))).collect();
 
     let data = models.iter().map(|((id, record), vision)| {
         for_client(model_json(&*backend, id, record, *vision, origin), record, &headers)
@@ -76,7 +75,7 @@ pub(super) async fn one<B: Backend>(
         return ErrorReply::from(&denied).respond(Dialect::OpenAi);
     }
 
-    let vision = sees(&*backend, &record).await;
+    let vision = sees(&*backend, &record);
     let model = model_json(&*backend, &id, &record, vision, origin_of(&*backend, &caller));
     json_response(StatusCode::OK, &for_client(model, &record, &headers))
 }

@@ -76,7 +76,7 @@ async fn tags<B: Backend>(
     State(backend): State<Arc<B>>,
     Extension(caller): Extension<Caller>,
 ) -> Response<Body> {
-    let list = models::tags(&*backend, &caller).await;
+    let list = models::tags(&*backend, &caller);
     json_response(StatusCode::OK, &list)
 }
 

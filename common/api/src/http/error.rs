@@ -36,7 +36,6 @@ pub(crate) fn outcome_of(failure: &Failure) -> RequestOutcome {
         Failure::GpuLimited(GpuRefusal { should_shorten: true, .. })
         | Failure::Invalid { .. }
         | Failure::UnknownModel { .. }
-        | Failure::TooLarge { .. }
         | Failure::ContextExceeded { .. }
         | Failure::SlowReader
         | Failure::CrashesEngines { .. }
@@ -46,6 +45,8 @@ pub(crate) fn outcome_of(failure: &Failure) -> RequestOutcome {
         | Failure::EngineLost
         | Failure::NodeLost
         | Failure::TimedOut { .. }
+        | Failure::SpoiledAnswer
+        | Failure::SuspectedPrompt
         | Failure::Internal { .. }
         | Failure::NoCloud { .. }
         | Failure::CloudLost { .. }
@@ -150,11 +151,10 @@ impl RetryCause {
             | Failure::TimedOut { .. }
             | Failure::CloudLost { .. }
             | Failure::NoCloud { .. }
+            | Failure::SpoiledAnswer
+            | Failure::SuspectedPrompt
             | Failure::Internal { .. } => Some(Self::Interrupted),
-            Failure::Invalid { .. }
-            | Failure::TooLarge { .. }
-            | Failure::BadAnswer(_)
-            | Failure::CrashesEngines { .. } => None,
+            Failure::Invalid { .. } | Failure::BadAnswer(_) | Failure::CrashesEngines { .. } => None,
         }
     }
 
@@ -409,9 +409,7 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
         }
         Failure::Invalid { code, .. } => (StatusCode::BAD_REQUEST, "invalid_request_error", code.as_str()),
         Failure::UnknownModel { .. } => (StatusCode::NOT_FOUND, "invalid_request_error", "model_not_found"),
-        Failure::TooLarge { .. }
-        | Failure::ContextExceeded { .. }
-        | Failure::GpuLimited(GpuRefusal { should_shorten: true, .. }) => {
+        Failure::ContextExceeded { .. } | Failure::GpuLimited(GpuRefusal { should_shorten: true, .. }) => {
             (StatusCode::BAD_REQUEST, "invalid_request_error", InvalidCode::ContextLengthExceeded.as_str())
         }
         Failure::GpuLimited(GpuRefusal { should_shorten: false, .. }) => {
@@ -437,9 +435,10 @@ fn classify(failure: &Failure) -> (StatusCode, &'static str, &'static str) {
         Failure::StepFailed { .. } | Failure::DeviceFailed { .. } => {
             (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "step_failed")
         }
-        Failure::Internal { .. } | Failure::BadAnswer(_) => {
-            (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "internal_error")
-        }
+        Failure::SpoiledAnswer
+        | Failure::SuspectedPrompt
+        | Failure::Internal { .. }
+        | Failure::BadAnswer(_) => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "internal_error"),
     }
 }
 

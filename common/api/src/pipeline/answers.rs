@@ -216,7 +216,7 @@ impl Answers {
             Some(GenerationEvent::Energy(energy)) => choice.energy = Some(energy),
             Some(GenerationEvent::Reuse(reuse)) => choice.reuse = reuse,
             // A stop string or the end of a budget does not make a spoiled answer right.
-            Some(GenerationEvent::Failed(failure)) if failure.is_spoiled_answer() => self.fail(failure),
+            Some(GenerationEvent::Failed(failure @ Failure::SpoiledAnswer)) => self.fail(failure),
             // A stopped answer is still being made for a moment.
             Some(GenerationEvent::Finished { accounting, .. }) if is_cut => {
                 self.end_cut(index, Some(accounting));

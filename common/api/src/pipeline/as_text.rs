@@ -80,7 +80,6 @@ pub(crate) fn as_text(
         frequency_penalty: request.sampling.frequency_penalty,
         seed: request.seeded.then_some(request.sampling.seed),
         body: Some(body(context, request, prompt).to_string().into()),
-        needs_body: needs_body(request, prompt),
     })
 }
 
@@ -96,19 +95,6 @@ fn passed_stops(request: &CompletionRequest) -> &[String] {
     } else {
         &request.stops
     }
-}
-
-/// Whether a request has more than texts and sampling.
-fn needs_body(request: &CompletionRequest, prompt: &Prompt) -> bool {
-    let is_more = |message: &Message| {
-        message.role == "tool" || !message.tool_calls.is_empty() || !message.images.is_empty()
-    };
-    let has_more = match prompt {
-        Prompt::Chat(messages) => messages.iter().any(is_more),
-        Prompt::Text(_) | Prompt::Tokens(_) => false,
-        Prompt::Fill(_) | Prompt::Input(_) => true,
-    };
-    has_more || !request.tools.definitions.is_empty() || request.output.is_some()
 }
 
 /// Body for servers of the OpenAI API, with the client's fields and none of our defaults.
@@ -356,7 +342,7 @@ mod tests {
             ",\"tools\":[{\"type\":\"function\",\"function\":{\"name\":\"f\"}}],\"tool_choice\":\"required\"";
         let text = asked(tool)?.map_err(|_| Failure::NodeLost)?;
         let is_required = |body: &str| body.contains("\"tool_choice\":\"required\"");
-        assert!(text.needs_body && text.body.is_some_and(|body| is_required(&body)));
+        assert!(text.body.is_some_and(|body| is_required(&body)));
         for (more, why) in [
             (",\"top_k\":5", "top_k"),
             (",\"min_p\":0.1", "min_p"),

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use pomona_common::failure::InvalidCode;
 use pomona_common::policy::callers::CallerId;
 use pomona_common::request::PromptImage;
-use pomona_common::vision::VisionSpec;
-use pomona_common::{CacheScope, Class, Effort, Failure, ModelRecord, ModelTask};
+use pomona_common::version_settings::VersionSettings;
+use pomona_common::{CacheScope, Class, Effort, Failure, ModelRecord, ModelTask, SamplingDefaults};
 use pomona_text::{AnswerStart, Conversation, EncodedChat, Message, ModelText, Rendered};
 
 use crate::access::Caller;
@@ -34,8 +34,8 @@ pub(crate) struct Resolved {
     /// The model's text side; none of a model that takes text.
     pub(crate) text: Option<Arc<ModelText>>,
     pub(crate) prompts: Vec<ResolvedPrompt>,
-    /// Whether images became notes only because no machine could say if the model sees. That suits a cloud alone.
-    pub(crate) is_vision_unknown: bool,
+    /// The model's own sampling defaults.
+    pub(crate) sampling: SamplingDefaults,
     /// Set if the caller has asked to keep it.
     pub(super) renderer: Option<Renderer>,
 }
@@ -111,8 +111,10 @@ pub(crate) async fn resolve<B: Backend>(
     let text = backend.text(model).await?;
     model_defaults::apply(text.defaults(), &mut request);
     let usable_context = usable_context(backend, model, origin);
-    let (spec, is_vision_unknown) = vision_for(backend, model, request.messages()).await?;
-    let (mut request, files) = match spec {
+    let unknown = || Failure::not_loaded(&model.name, "no machine has told its settings; try again");
+    let VersionSettings { sampling, vision } = backend.settings(model).ok_or_else(unknown)?;
+    let has_images = images::all(request.messages()).next().is_some();
+    let (mut request, files) = match vision.filter(|_| has_images) {
         Some(spec) => {
             let size = PromptSize::new(model, usable_context, "messages");
             let cache_salt = CacheScope::of(CallerId::new(caller.cache_salt(), origin)).number();
@@ -144,7 +146,7 @@ pub(crate) async fn resolve<B: Backend>(
         Ok((request, prompts, keeps_renderer.then_some(renderer)))
     };
     let (request, prompts, renderer) = LANES.run(lane, resolve).await??;
-    Ok((request, Resolved { text: Some(text), prompts, is_vision_unknown, renderer }))
+    Ok((request, Resolved { text: Some(text), prompts, sampling, renderer }))
 }
 
 /// The addresses of images hold their files once more.
@@ -152,22 +154,6 @@ fn without_urls(messages: &[Message]) -> Vec<Message> {
     let mut messages = messages.to_vec();
     messages.iter_mut().flat_map(|message| &mut message.images).for_each(|image| image.url = String::new());
     messages
-}
-
-/// The model's vision settings if the messages need them, and whether they are unknown for the moment.
-async fn vision_for<B: Backend>(
-    backend: &B,
-    model: &ModelRecord,
-    messages: &[Message],
-) -> Result<(Option<VisionSpec>, bool), Failure> {
-    if images::all(messages).next().is_none() {
-        return Ok((None, false));
-    }
-    let failure = match backend.vision(model).await {
-        Ok(spec) => return Ok((spec, false)),
-        Err(failure) => failure,
-    };
-    images::check_for_text_model(messages).map(|()| (None, true)).or(Err(failure))
 }
 
 fn for_adopted(
@@ -183,7 +169,7 @@ fn for_adopted(
         size.check_estimate(tokens, tokens as usize * TOKEN_BYTES)?;
         prompts.push(ResolvedPrompt { tokens, ..ResolvedPrompt::default() });
     }
-    Ok((request, Resolved { text: None, prompts, is_vision_unknown: false, renderer: None }))
+    Ok((request, Resolved { text: None, prompts, sampling: SamplingDefaults::default(), renderer: None }))
 }
 
 /// Resolves all prompts as for a model that reads text only.

@@ -15,7 +15,7 @@ impl Restarts {
     pub(super) async fn after(&mut self, failure: Failure, mut running: Running) -> Result<Answers, Failure> {
         // A job runs its line again itself, and charges only the last attempt.
         let is_job_line = running.plans.iter().any(|plan| plan.work.hints.is_job_line);
-        if !failure.is_spoiled_answer() || self.0 == limits::RETRIES || is_job_line {
+        if failure != Failure::SpoiledAnswer || self.0 == limits::RETRIES || is_job_line {
             return Err(failure);
         }
         self.0 += 1;

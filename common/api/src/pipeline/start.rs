@@ -2,20 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
 
 use pomona_common::failure::InvalidCode;
 use pomona_common::{
-    AnswerSource, Class, ClassReason, Failure, Hints, ModelRecord, NodeId, Pools, Request, RequestId,
-    Sampling, Seek, Task, TextRequest, limits,
+    AnswerSource, Failure, Hints, ModelRecord, NodeId, Request, Sampling, Task, TextRequest, limits,
 };
 use pomona_keys::{Denied, default_answer_lengths, line_reservation};
 use tracing::Span;
 
-use crate::access::{Caller, KeyReservation};
-use crate::backend::vision_lookup::require_blind;
+use crate::access::KeyReservation;
 use crate::backend::{Backend, GenerationStream};
 use crate::http::error::Refusal;
+use crate::pipeline::admission::Admitted;
 use crate::pipeline::answer_plan::AnswerPlan;
 use crate::pipeline::as_text::{Context, as_text};
 use crate::pipeline::fill;
@@ -35,25 +33,18 @@ pub(super) struct Prepared {
 }
 
 /// A resolved request, before its answers are started.
-pub(super) struct Start<'a> {
+pub(super) struct Start<'a, B> {
     pub(super) prepared: Prepared,
-    pub(super) id: RequestId,
-    pub(super) class: (Class, ClassReason),
-    pub(super) caller: &'a Caller,
-    pub(super) origin: Option<NodeId>,
-    /// The node on this machine.
-    pub(super) own_node: Option<NodeId>,
-    pub(super) pools: Pools,
-    pub(super) only_nodes: &'a [NodeId],
+    pub(super) admitted: &'a Admitted<'a, B>,
     pub(super) is_spilled: bool,
     /// Longest answer where the client names none.
     pub(super) longest: u32,
 }
 
-impl Start<'_> {
+impl<B: Backend> Start<'_, B> {
     /// Starts the first answers; also returns the plans of all. `newer` prepares the request for the catalogue's version,
     /// if this machine's is older.
-    pub(super) async fn generate<B: Backend>(
+    pub(super) async fn generate(
         &mut self,
         backend: &B,
         reservation: Option<&KeyReservation>,
@@ -82,10 +73,6 @@ impl Start<'_> {
                 Some(stream) => stream,
                 None => plan.clone().start(backend).await?,
             };
-            // A node has come back, and must not answer without images that it could see.
-            if self.prepared.resolved.is_vision_unknown && stream.source.node().is_some() {
-                require_blind(backend, &self.prepared.model).await?;
-            }
             streams.push(stream);
             let charged = std::mem::take(&mut plan.charged_tokens);
             if let Some(reservation) = reservation {
@@ -96,7 +83,7 @@ impl Start<'_> {
     }
 
     /// Starts the first answer here, or elsewhere with the newer version. All other answers then have its version.
-    async fn start_either<B: Backend>(
+    async fn start_either(
         &mut self,
         backend: &B,
         plans: &mut Vec<AnswerPlan>,
@@ -110,7 +97,7 @@ impl Start<'_> {
         };
 
         let stream = here.clone().start_either(backend, Some(elsewhere.work.clone())).await?;
-        if stream.source.node() != self.own_node {
+        if stream.source.node() != backend.own_node() {
             (self.prepared, *plans) = (newer, newer_plans);
         }
         Ok(Some(stream))
@@ -145,9 +132,9 @@ impl Start<'_> {
     fn check_clouds(&self, prompt: &ResolvedPrompt) -> Result<(), &'static str> {
         if self.is_spilled {
             Err("the request already spilled over from another cluster")
-        } else if !self.only_nodes.is_empty() {
+        } else if !self.admitted.only_nodes.is_empty() {
             Err("the request names its nodes")
-        } else if self.caller.is_line() {
+        } else if self.admitted.caller.is_line() {
             // A cloud would bill every attempt of a line that runs again.
             Err("lines of a batch job stay in the cluster")
         } else if prompt.has_new_image {
@@ -169,30 +156,21 @@ impl Start<'_> {
 
     pub(super) fn info(
         &self,
-        backend: &impl Backend,
+        backend: &B,
         (streams, plans): (&[GenerationStream], &[AnswerPlan]),
-        began: Instant,
     ) -> RequestInfo {
         let Prepared { model, request, resolved, .. } = &self.prepared;
         let default_effort = || Some(backend.default_effort(&model.name)?.as_str().to_owned());
         let first = plans.first().filter(|_| resolved.text.is_some());
+        let prompt_tokens = resolved.prompts.iter().map(|prompt| prompt.tokens).sum();
         RequestInfo {
-            request: self.id,
-            source: first_source(streams),
-            key: self.caller.key(),
-            model: self.prepared.model.name.clone(),
-            class: self.class.0,
-            class_reason: self.class.1,
-            began,
-            prompt_tokens: self.prepared.resolved.prompts.iter().map(|prompt| prompt.tokens).sum(),
-            choices: self.prepared.resolved.prompts.len() as u32 * self.prepared.request.choices,
-            slo: backend.slo(self.class.0),
-            line: self.caller.line(),
+            choices: resolved.prompts.len() as u32 * request.choices,
             fingerprint: self.prepared.fingerprint.clone(),
             sampling: first.map(|plan| {
                 let effort = request.effort.clone().or_else(default_effort);
                 SamplingRecord::of(&plan.work, effort, !request.seeded && resolved.prompts.len() > 1)
             }),
+            ..self.admitted.info(first_source(streams), self.admitted.class.0, prompt_tokens)
         }
     }
 
@@ -203,7 +181,7 @@ impl Start<'_> {
         let reads = if self.prepared.request.scores_prompt() { choices } else { 1 };
         let prompt_tokens: u64 = prompts.iter().map(|prompt| u64::from(prompt.tokens) * reads).sum();
         let answers = prompts.len() as u64 * choices;
-        if let Some(terms) = self.caller.terms().filter(|_| self.caller.is_line()) {
+        if let Some(terms) = self.admitted.caller.terms().filter(|_| self.admitted.caller.is_line()) {
             let longest = prompts.iter().map(|prompt| u64::from(self.max_tokens(prompt)));
             let longest = longest.sum::<u64>() * choices;
             let asked = self.prepared.request.max_tokens.is_some().then_some(longest);
@@ -213,7 +191,7 @@ impl Start<'_> {
             return if is_covered { Ok(()) } else { reservation.check_open_line() };
         }
         let is_open = self.prepared.request.max_tokens.is_none() || self.prepared.request.has_default_length;
-        let terms = self.caller.terms().filter(|_| is_open);
+        let terms = self.admitted.caller.terms().filter(|_| is_open);
         let lengths = terms.and_then(|terms| {
             default_answer_lengths(terms, &self.prepared.model.name, prompt_tokens, answers)
         });
@@ -256,10 +234,10 @@ impl Start<'_> {
         prompt: &ResolvedPrompt,
     ) -> Result<Result<TextRequest, &'static str>, Failure> {
         let context = Context {
-            request: self.id,
-            caller: self.caller,
-            pools: self.pools.clone(),
-            class: self.class.0,
+            request: self.admitted.id,
+            caller: self.admitted.caller,
+            pools: self.admitted.pools.clone(),
+            class: self.admitted.class.0,
             model: &self.prepared.model,
             prompt_tokens: prompt.tokens,
             max_tokens: if self.prepared.model.digests.is_adopted() {
@@ -312,42 +290,28 @@ impl Start<'_> {
         }
     }
 
-    /// Lists every field, so that a new one has to be decided here.
     fn work(&self, task: Task, prompt: &ResolvedPrompt, choice: u32, seed: u64) -> Request {
-        let (class, class_reason) = self.class;
         // An engine has one setting for the prompt and the answer.
         let top_logprobs = self.prepared.sampling.top_logprobs.max(self.prepared.request.prompt_logprobs);
+        let admitted = self.admitted.request(&self.prepared.model);
         Request {
-            id: self.id,
             choice,
-            model: self.prepared.model.name.clone(),
-            digests: self.prepared.model.digests.clone(),
-            class,
-            class_reason,
             task,
             prompt: prompt.ids.clone(),
             images: prompt.images.clone(),
-            resume: Vec::new(),
             max_tokens: self.max_tokens(prompt),
             stop_tokens: self.stop_tokens(),
             sampling: Sampling { seed, top_logprobs, ..self.prepared.sampling.clone() }
                 .forbidding(&prompt.forbidden_tokens),
             grammar: prompt.grammar.clone(),
-            cache_salt: self.caller.cache_salt(),
-            pools: self.pools.clone(),
-            seek: Seek::Any,
             hints: Hints {
                 boundaries: prompt.boundaries.clone(),
                 is_first_turn: prompt.is_first_turn,
                 has_long_question: prompt.has_long_question,
                 loop_guard: !self.prepared.request.ignore_eos,
-                excluded: self.caller.line().map_or_default(|line| line.excluded()),
-                only_nodes: self.only_nodes.to_vec(),
-                origin: self.origin,
-                ingress: self.own_node.filter(|_| self.origin.is_none() && !self.caller.is_line()),
-                is_job_line: self.caller.is_line(),
-                ..Hints::default()
+                ..admitted.hints
             },
+            ..admitted
         }
     }
 }

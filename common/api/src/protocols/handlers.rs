@@ -1,20 +1,22 @@
 //! Handlers that all protocols share: they parse a body by its protocol, and send it through the pipeline.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
 use pomona_common::failure::InvalidCode;
-use pomona_common::{Class, Failure, ModelRecord, RequestId};
+use pomona_common::{Class, ClassReason, Failure, ModelRecord, RequestId};
 use serde_json::{Value, json};
 use tracing::Instrument;
 
 use crate::access::Caller;
 use crate::access::response_store::CallerStore;
+use crate::backend::Backend;
 use crate::backend::default_model::{find_model_for, redial_if_missing};
-use crate::backend::{Backend, caller_id};
 use crate::http::error::{self, Dialect, ErrorReply, Refusal};
-use crate::pipeline::admission::{begin, sampling_for};
+use crate::pipeline::admission::{Applicant, Work, admit};
+use crate::pipeline::begin::{begin, sampling_for};
 use crate::pipeline::fill;
 use crate::pipeline::labels::Labels;
 use crate::pipeline::random::random;
@@ -88,7 +90,9 @@ async fn complete_request<B: Backend>(
             respond(running, format, dialect).await
         }
         Err(refusal) => {
-            if let Refusal::Failed(failure @ Failure::Internal { .. }) = &refusal {
+            if let Refusal::Failed(failure) = &refusal
+                && failure.is_internal()
+            {
                 tracing::error!(%failure, "request failed");
             }
             labels.outcome.set_refused(&refusal);
@@ -166,11 +170,11 @@ async fn show_prompt<B: Backend>(
 ) -> Response<Body> {
     let show = async {
         let (model, request, resolved) = only_resolve(&**backend, protocol, caller, headers, body).await?;
+        let (_, fingerprint) = sampling_for(&**backend, &request, &model, &resolved);
         let Some(text) = resolved.text else {
             let why = format!("`{}` runs on an adopted server, which renders its prompts itself", model.name);
             return Err(Failure::invalid(client::SHOW_PROMPT_HEADER, InvalidCode::Unsupported, why).into());
         };
-        let (_, fingerprint) = sampling_for(&**backend, &request, &model, Some(&text)).await;
         let lane = (Class::Background, resolved.prompts.iter().map(|prompt| 4 * prompt.ids.len()).sum());
         let render = move || -> Value {
             let prompts = resolved.prompts.iter();
@@ -207,9 +211,11 @@ async fn only_resolve<B: Backend>(
     let request = fill::with_model(backend, caller, request).await?;
     redial_if_missing(backend, caller, &request.model).await;
     let (model, _) = find_model_for(backend, caller, &request.model)?;
-    caller.may_ask(&model.name)?;
-    let _ticket = backend.access().begin(caller, &model.name)?;
-    let _permit = backend.ingress_stats().permit(Class::Background, caller_id(backend, caller))?;
+    let applicant =
+        Applicant { id: RequestId::from_bits(0), work: Work::Count, caller, headers, began: Instant::now() };
+    let (admitted, _place) =
+        admit(backend, applicant, model, || Ok((Class::Background, ClassReason::Endpoint)))?;
+    let model = admitted.model;
     let lane = (Class::Background, body_bytes + request.stored_bytes);
     let (request, resolved) = resolve(backend, request, &model, lane, caller, false).await?;
     Ok((model, request, resolved))

@@ -112,7 +112,7 @@ async fn a_failed_attempt_names_its_cause_and_leaves_no_usage() {
         (midway(Failure::NodeLost), Some(RetryCause::NodeLost)),
         (midway(Failure::EngineLost), Some(RetryCause::EngineLost)),
         (midway(Failure::StepFailed { detail: "NaN".into() }), Some(RetryCause::Interrupted)),
-        (midway(Failure::spoiled_answer()), Some(RetryCause::Interrupted)),
+        (midway(Failure::SpoiledAnswer), Some(RetryCause::Interrupted)),
         (Err(too_long), Some(RetryCause::TooSmall(9))),
         (Err(Failure::unknown_model("m")), Some(RetryCause::ModelNotLoaded)),
         (midway(Failure::Internal { detail: "bug".into() }), Some(RetryCause::Interrupted)),

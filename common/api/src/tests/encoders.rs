@@ -202,6 +202,17 @@ async fn a_batch_line_is_embedded_and_returns_its_record() {
 }
 
 #[tokio::test]
+async fn a_batch_line_avoids_the_macs_that_its_job_has_excluded() {
+    let body = json!({ "model": "embedding", "input": "aaa" }).to_string().into_bytes();
+    let (backend, excluded) = (Encoders::new(), vec![pomona_common::NodeId::from_bits(9)]);
+    let options = crate::LineOptions { excluded: excluded.clone(), ..Default::default() };
+
+    crate::run_line_with(&backend, None, pomona_common::BatchEndpoint::Embeddings, body, options).await;
+
+    assert_eq!(backend.requests.lock().unwrap()[0].hints.excluded, excluded);
+}
+
+#[tokio::test]
 async fn only_a_list_whose_class_is_guessed_and_whose_key_allows_it_gets_the_share_of_background_work() {
     let body = json!({ "model": "embedding", "input": texts(9, 20) });
     let has_share = |backend: &Encoders| backend.requests.lock().unwrap()[0].hints.has_background_share;

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::batch_call::BatchCall;
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::vision::VisionSpec;
+use pomona_common::version_settings::VersionSettings;
 use pomona_common::{
     Aliases, AnswerSource, Class, Failure, GenerationEvent, ModelDigests, ModelName, ModelRecord, NodeId,
     Request, Slo, TextRequest,
@@ -49,8 +49,8 @@ pub(super) trait Fake: Send + Sync + 'static {
 
     fn text_bundle(&self, model: &ModelRecord) -> TextBundle;
 
-    fn vision_spec(&self, _model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
-        Ok(None)
+    fn version_settings(&self, _model: &ModelRecord) -> Option<VersionSettings> {
+        Some(VersionSettings::default())
     }
 
     /// `text` is the request for a cloud, if one may answer.
@@ -154,8 +154,8 @@ impl<T: Fake> Backend for T {
         Ok(Arc::new(ModelText::new(self.text_bundle(model)).unwrap()))
     }
 
-    async fn vision(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
-        self.vision_spec(model)
+    fn settings(&self, model: &ModelRecord) -> Option<VersionSettings> {
+        self.version_settings(model)
     }
 
     async fn generate(

@@ -213,17 +213,12 @@ async fn images_get_503_until_a_node_has_said_whether_the_model_sees() {
 }
 
 #[tokio::test]
-async fn notes_are_answered_by_a_cloud_or_a_text_model_although_vision_was_unknown() {
-    for (cluster, model) in [(Cluster::Offline, "m"), (Cluster::Reconnecting, "blind")] {
-        let mut body = conversation(Protocol::Chat, Turn::Earlier, &url("a.png"));
-        body["model"] = model.into();
-        let answer = Seer::new(cluster).ask(CHAT, &body).await;
-        assert_eq!(answer["usage"]["unseen_images"], 1, "{model}");
-    }
-    let seer = Seer::new(Cluster::Offline);
-    let body = conversation(Protocol::Chat, Turn::Last, &url("a.png"));
+async fn text_gets_503_and_no_other_sampling_until_a_node_has_told_the_models_settings() {
+    let seer = Seer::new(Cluster::Reconnecting);
+    let body = json!({ "model": "m", "messages": [{ "role": "user", "content": "Hi" }] });
     assert_eq!(seer.send(CHAT, &body).await.0, 503);
-    assert_eq!(seer.ask("/v1/models/m", &Value::Null).await["vision"], false);
+    assert!(seer.take().is_empty());
+    seer.ask(CHAT, &body).await;
 }
 
 #[tokio::test]

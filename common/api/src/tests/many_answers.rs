@@ -77,7 +77,7 @@ impl Fake for Repeating {
             }));
         }
         counts.started += 1;
-        counts.later_answers += usize::from(request.hints.is_later_answer);
+        counts.later_answers += usize::from(!request.hints.place.is_first());
         counts.may_spill += usize::from(may_spill);
         counts.running += 1;
         counts.most_running = counts.most_running.max(counts.running);

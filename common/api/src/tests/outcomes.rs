@@ -29,7 +29,7 @@ fn counted(backend: &Arc<Scripted>) -> Vec<((Option<Class>, RequestOutcome), u64
 
 #[tokio::test]
 async fn outcomes_say_whose_fault_an_error_is_also_after_the_status_200() {
-    let not_loaded = Failure::ModelNotLoaded { model: "m".into(), detail: "its node is lost".into() };
+    let not_loaded = Failure::not_loaded(&"m".parse().unwrap(), "its node is lost");
     let full = Failure::Overloaded { detail: "the queue is full".into(), retry_after_s: 1 };
     let broken = GenerationEvent::Failed(Failure::internal("a broken step"));
 

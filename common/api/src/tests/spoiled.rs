@@ -39,7 +39,7 @@ impl Fake for Spoiling {
         let mut started = self.started.lock().unwrap();
         let is_wrong = *started < self.wrong_answers;
         let last = if is_wrong && *started >= self.unnoticed {
-            GenerationEvent::Failed(Failure::spoiled_answer())
+            GenerationEvent::Failed(Failure::SpoiledAnswer)
         } else {
             finished()
         };

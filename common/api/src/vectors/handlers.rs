@@ -8,11 +8,8 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::routing::MethodRouter;
 use pomona_common::failure::InvalidCode;
-use pomona_common::{
-    Class, ClassReason, Failure, Hints, ModelName, ModelRecord, Pools, Request, RequestId, SamplingDefaults,
-};
+use pomona_common::{Class, ClassReason, Failure, ModelName, RequestId, SamplingDefaults};
 use pomona_text::ModelText;
-use tracing::field::display;
 use tracing::{Instrument, Span};
 
 use super::answer::{self, Outcome, Writer};
@@ -23,16 +20,17 @@ use super::sections::{Remainder, section_inputs};
 use super::spread::{PartTemplate, Spread};
 use super::summary::Summary;
 use super::{inputs, instruction, rerank};
-use crate::access::{Caller, KeyReservation};
+use crate::access::Caller;
+use crate::backend::Backend;
 use crate::backend::default_model::redial_if_missing;
 use crate::backend::fingerprint::fingerprint;
 use crate::backend::naming::find_model;
-use crate::backend::{Backend, caller_id, origin_of};
 use crate::http::error::{Dialect, ErrorReply, Refusal};
-use crate::pipeline::admission::{begin, class_of, is_promised};
+use crate::pipeline::admission::{Admitted, Applicant, Place, Work, admit, class_of};
 use crate::pipeline::answers::Answers;
+use crate::pipeline::begin::begin;
 use crate::pipeline::labels::Labels;
-use crate::pipeline::model_task::{require_task, task_mismatch};
+use crate::pipeline::model_task::task_mismatch;
 use crate::pipeline::posted::{Posted, post_route};
 use crate::pipeline::random::random;
 use crate::pipeline::respond::collect;
@@ -134,7 +132,9 @@ async fn serve<B: Backend>(
             response
         }
         Err(refusal) => {
-            if let Refusal::Failed(failure @ Failure::Internal { .. }) = &refusal {
+            if let Refusal::Failed(failure) = &refusal
+                && failure.is_internal()
+            {
                 span.in_scope(|| tracing::error!(%failure, "request failed"));
             }
             labels.outcome.set_refused(&refusal);
@@ -164,7 +164,17 @@ async fn answer<B: Backend>(
         let outcome = Box::pin(forward(backend, call, (request, body_bytes, lease), labels)).await?;
         return Ok((write(writer, outcome, labels).await?, None));
     }
-    let admitted = admit(&**backend, call, &request, (model, alias), labels)?;
+    let Call { caller, headers, .. } = call;
+    let applicant = Applicant {
+        id: labels.id,
+        work: Work::Vectors(request.task()),
+        caller,
+        headers,
+        began: Instant::now(),
+    };
+    Span::current().record("task", "encode");
+    let admitted =
+        admit(&**backend, applicant, model, || Ok(*labels.class.insert(class_for(call, &request, alias)?)))?;
     let (rows, summary, remainder) = Box::pin(encode(backend, call, request, admitted, labels)).await?;
     let truncated_inputs = summary.truncated_inputs;
     let body = match writer {
@@ -207,43 +217,20 @@ async fn forward<B: Backend>(
     Ok(Outcome::Forwarded { body, body_bytes })
 }
 
-/// A request that its key may make.
-struct Admitted {
-    model: ModelRecord,
-    class: (Class, ClassReason),
-    pools: Pools,
-    reservation: Option<KeyReservation>,
-}
-
-fn admit<B: Backend>(
-    backend: &B,
+/// The class that a request has asked for, or the one that its size suggests.
+fn class_for(
     call: Call<'_>,
     request: &EncodeRequest,
-    (model, alias): (ModelRecord, Option<Class>),
-    labels: &mut Labels,
-) -> Result<Admitted, Refusal> {
-    let caller = call.caller;
-    caller.may_ask(&model.name)?;
-    let mut class = class_of((caller, call.class, alias), call.headers, &request.completion)?;
-    if request.is_bulk() && caller.may_be(Class::Batch).is_ok() {
+    alias: Option<Class>,
+) -> Result<(Class, ClassReason), Failure> {
+    let mut class = class_of((call.caller, call.class, alias), call.headers, &request.completion)?;
+    if request.is_bulk() && call.caller.may_be(Class::Batch).is_ok() {
         class = request::bulk_class(class, alias);
     } else if !request.is_bulk() && class.1 == ClassReason::Default {
         // A hot laptop keeps a search, as it keeps an editor's requests.
         class.1 = ClassReason::Client;
     }
-    labels.class = Some(class);
-    Span::current()
-        .record("task", "encode")
-        .record("model", display(&model.name))
-        .record("class", display(class.0));
-    caller.may_be(class.0)?;
-    require_task(&model, request.task())?;
-    Ok(Admitted {
-        pools: crate::access::pools::narrowed(caller.reach(), call.headers)?,
-        reservation: backend.access().begin(caller, &model.name)?,
-        model,
-        class,
-    })
+    Ok(class)
 }
 
 /// The rows of a list's first section, which for all but the longest lists is the only one, and what follows them.
@@ -254,23 +241,11 @@ async fn encode<B: Backend>(
     backend: &Arc<B>,
     call: Call<'_>,
     request: EncodeRequest,
-    admitted: Admitted,
+    (admitted, Place { reservation, permit }): (Admitted<'_, B>, Place),
     labels: &mut Labels,
 ) -> Result<Encoded<B>, Refusal> {
-    let (id, began, key) = (labels.id, Instant::now(), call.caller.key());
     let (model, (class, class_reason)) = (&admitted.model, admitted.class);
-    let is_promised = is_promised(backend.slo(class), call.caller, &admitted.pools);
-    let refuse = |failure: Failure| {
-        let refusal = Refusal::from(failure);
-        if refusal.is_outage() && is_promised {
-            let usage = backend.usage();
-            usage.refused(id, key, &model.name, (class, class_reason), began.elapsed());
-        }
-        refusal
-    };
-    let stats = backend.ingress_stats();
-    let permit = stats.permit(class, caller_id(&**backend, call.caller)).map_err(refuse)?;
-    stats.count(class, class_reason);
+    let refuse = |failure: Failure| admitted.refuse(failure);
     let options = request.options.clone()?;
     let text = backend.text(model).await.map_err(refuse)?;
     let spec = text.encoder().cloned();
@@ -281,38 +256,27 @@ async fn encode<B: Backend>(
     let (mut sections, truncated_inputs) = tokenized.await.map_err(refuse)?;
     let prompt_tokens: u32 = sections.iter().flatten().map(Part::tokens).sum();
     let all_parts: usize = sections.iter().map(Vec::len).sum();
-    if let Some(reservation) = &admitted.reservation {
+    if let Some(reservation) = &reservation {
         reservation.reserve(prompt_tokens.into())?;
     }
-    let template = template(&**backend, id, call.caller, &admitted);
+    let template = template(&admitted);
     let parts = sections.pop_front().unwrap_or_default();
     let spread = Spread::new(&**backend, template.clone(), &parts, spec.width);
     let (first, class) = spread.start(0).await.map_err(refuse)?;
     labels.class = Some((class, class_reason));
     labels.set_source(&first.source, &model.name, Some(&fingerprint));
     let info = RequestInfo {
-        request: id,
-        key,
-        model: model.name.clone(),
-        class,
-        class_reason,
-        source: first.source.clone(),
-        began,
-        prompt_tokens,
-        choices: 1,
-        slo: backend.slo(class),
-        line: call.caller.line(),
         fingerprint: Some(fingerprint),
-        sampling: None,
+        ..admitted.info(first.source.clone(), class, prompt_tokens)
     };
-    let mut tally = Tally::new(info, admitted.reservation, stats.clone(), backend.usage().clone());
+    let mut tally = Tally::new(info, reservation, backend.ingress_stats().clone(), backend.usage().clone());
     tally.report_to(&labels.outcome);
     tally.expect_parts(all_parts);
     let rows = spread.run(first, &tally).await;
     let mut rows = rows.inspect_err(|failure| tally.failed(failure))?;
     answer::finish(&mut rows, &spec, options);
     let summary = Summary {
-        request: id,
+        request: admitted.id,
         model: model.name.to_string(),
         prompt_tokens,
         truncated_inputs: Some(truncated_inputs),
@@ -360,24 +324,11 @@ async fn tokenize<B: Backend>(
     tokenized
 }
 
-fn template<B: Backend>(backend: &B, id: RequestId, caller: &Caller, admitted: &Admitted) -> PartTemplate {
+fn template<B: Backend>(admitted: &Admitted<'_, B>) -> PartTemplate {
     let is_guessed = admitted.class == (Class::Batch, ClassReason::Default);
-    let may_be_background = is_guessed && caller.may_be(Class::Background).is_ok();
+    let may_be_background = is_guessed && admitted.caller.may_be(Class::Background).is_ok();
 
-    let request = Request {
-        id,
-        digests: admitted.model.digests.clone(),
-        class: admitted.class.0,
-        class_reason: admitted.class.1,
-        cache_salt: caller.cache_salt(),
-        pools: admitted.pools.clone(),
-        hints: Hints {
-            origin: origin_of(backend, caller),
-            is_job_line: caller.is_line(),
-            has_background_share: may_be_background && !caller.is_line(),
-            ..Hints::default()
-        },
-        ..Request::new(admitted.model.name.clone())
-    };
+    let mut request = admitted.request(&admitted.model);
+    request.hints.has_background_share = may_be_background && !request.hints.is_job_line;
     PartTemplate { request, may_be_background }
 }

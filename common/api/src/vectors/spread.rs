@@ -6,7 +6,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use pomona_common::protocol::stall::StallDetector;
-use pomona_common::{Accounting, Class, Energy, Failure, GenerationEvent, Request, Task, Vectors, limits};
+use pomona_common::{
+    Accounting, AnswerPlace, Class, Energy, Failure, GenerationEvent, Request, Task, Vectors, limits,
+};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -70,7 +72,7 @@ impl<'a, B: Backend> Spread<'a, B> {
                 task: Task::Encode(part.encoding.clone()),
                 ..self.template.request.clone()
             };
-            request.hints.is_later_answer = number > 0;
+            request.hints.place = if number > 0 { AnswerPlace::Later } else { AnswerPlace::First };
 
             match self.send(request).await {
                 Ok((stream, class)) => {

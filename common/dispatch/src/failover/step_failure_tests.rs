@@ -50,14 +50,14 @@ impl Targets for Cluster {
         let mut nodes = (0u8..).zip(&self.nodes);
         let Some((target, node)) = nodes.find(|(target, _)| !request.hints.excluded.contains(&id(*target)))
         else {
-            return Err(Failure::ModelNotLoaded { model: "m".into(), detail: "no node".into() });
+            return Err(Failure::not_loaded(&"m".parse().unwrap(), "no node"));
         };
         let (end, last) = match *node {
             Node::Healthy => (TOKENS, finished()),
             Node::FailsAt(position) => (position, step_failed()),
-            Node::SpoiledAt(position) => (position, GenerationEvent::Failed(Failure::spoiled_answer())),
+            Node::SpoiledAt(position) => (position, GenerationEvent::Failed(Failure::SpoiledAnswer)),
             Node::Hopeless => {
-                let failure = Failure::DeviceFailed { detail: "Metal".into(), too_long: None };
+                let failure = Failure::DeviceFailed { detail: "Metal".into() };
                 (0, GenerationEvent::Failed(failure))
             }
             Node::StallsFor(stall) if self.began.elapsed() < stall => return Err(Failure::NodeLost),
@@ -140,7 +140,7 @@ async fn a_full_node_is_waited_for_and_does_not_hide_the_cause() {
 
 #[tokio::test(start_paused = true)]
 async fn a_spoiled_answer_is_neither_continued_nor_taken_for_complete() {
-    let spoiled = GenerationEvent::Failed(Failure::spoiled_answer());
+    let spoiled = GenerationEvent::Failed(Failure::SpoiledAnswer);
     for position in [2, TOKENS] {
         let answered = answer(&[Node::SpoiledAt(position), Node::Healthy]).await;
         assert_eq!(answered, ((0..position).collect::<Vec<_>>(), spoiled.clone(), vec![0]));

@@ -202,7 +202,7 @@ fn a_target_without_valid_vectors_is_abandoned() -> Result<(), pomona_common::id
 #[test]
 fn client_errors_are_passed_through() -> Result<(), pomona_common::id::IdError> {
     let mut relay = FailoverStream::new(request(5)?, 0, NodeId::from_bits(0));
-    let failed = GenerationEvent::Failed(Failure::TooLarge { needed: 2, budget: 1 });
+    let failed = GenerationEvent::Failed(Failure::SlowReader);
     assert_eq!(relay.on_event(failed.clone()), Next::Last(failed));
     Ok(())
 }

@@ -58,7 +58,7 @@ impl<'a> Planning<'a> {
     }
 
     fn cost(&self, site: &Site<'a>, want: &Want<'a>, victims: &[&'a ModelRecord]) -> Cost {
-        // A policy's replicas go by score alone, as `remove_surplus` does.
+        // A policy's replicas go by score alone, as `remove_excess` does.
         let is_automatic = want.reason >= Reason::Requested;
         Cost {
             last: site.against_replica(&want.model.name, Effect::Last),

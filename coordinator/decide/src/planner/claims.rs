@@ -65,7 +65,7 @@ impl<'a> Planning<'a> {
 
         match (reason, policy.replicas) {
             (Reason::Pin, _) => policy.pins.contains(&site.id),
-            // `remove_surplus` ends the replicas beyond the count.
+            // `remove_excess` ends the replicas beyond the count.
             (Reason::Count, Replicas::Count(_)) if is_held() && !site.is_owners_copy(model, policy) => true,
             (Reason::Count, Replicas::Count(count)) => {
                 // An owner's copy spares the team a further copy, but no load on a shared machine.

@@ -10,6 +10,7 @@ use pomona_common::protocol::illness::Illness;
 use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::selftest_problem::SelftestEffect;
+use pomona_common::protocol::store_listing::StoreListing;
 use pomona_common::{Audience, MachineRole, ModelName, ModelRecord, NodeId};
 use pomona_routing::ReportAge;
 
@@ -48,7 +49,7 @@ pub struct NodeInventory {
     pub serves: bool,
     /// Whether the node is beyond the coordinator's LAN.
     pub is_far: bool,
-    /// See [`NodeFacts::hub_models`].
+    /// See [`StoreListing::hub_models`].
     pub hub_models: BTreeSet<ModelName>,
     /// See [`NodeFacts::uses_hub`].
     pub uses_hub: bool,
@@ -57,10 +58,8 @@ pub struct NodeInventory {
     pub disk_free: Option<u64>,
     /// Whether the node cannot use the folder of its models, as while an external disk is away.
     pub lacks_folder: bool,
-    /// See [`NodeFacts::unreadable`].
+    /// See [`StoreListing::unreadable`].
     pub unreadable: BTreeSet<ModelName>,
-    /// Whether the node runs a version that cannot open a model with an adapter.
-    pub lacks_adapters: bool,
     /// Whether the node's self-test has found wrong values in a block that every model uses. Other wrong blocks show as
     /// failed loads.
     pub computes_wrongly: bool,
@@ -118,7 +117,7 @@ pub struct NodeSessionView<'a> {
     /// The node's memory capacity, once it has reported it.
     pub capacity: Option<&'a NodeCapacity>,
     pub stored: &'a [ModelRecord],
-    pub versions: &'a BTreeMap<ModelName, ModelVersions>,
+    pub store: &'a StoreListing,
     pub removed: &'a BTreeSet<ModelName>,
     pub progress: &'a [ModelProgress],
     pub disk_free: Option<u64>,
@@ -136,10 +135,6 @@ impl NodeInventory {
 
     pub(crate) fn can_read(&self, model: &ModelName) -> bool {
         !self.lacks_folder && !self.unreadable.contains(model)
-    }
-
-    pub fn is_too_old_for(&self, model: &ModelRecord) -> bool {
-        self.lacks_adapters && model.digests.has_adapter()
     }
 
     pub fn spares_battery(&self, role: MachineRole) -> bool {
@@ -166,7 +161,7 @@ impl NodeInventory {
 
     /// Builds the planner's input for one node. Coordinators and the simulator share this code.
     pub fn of(session: NodeSessionView<'_>) -> Self {
-        let NodeSessionView { report, facts, .. } = session;
+        let NodeSessionView { report, facts, store, .. } = session;
         let machine = &report.machine;
         let conditions = &machine.conditions;
         let activity = &conditions.activity;
@@ -180,17 +175,16 @@ impl NodeInventory {
 
         let mut node = Self {
             stored: session.stored.to_vec(),
-            versions: session.versions.clone(),
+            versions: store.versions.clone(),
             serves: true,
             is_far: session.is_far,
-            hub_models: facts.hub_models.clone(),
+            hub_models: store.hub_models.clone(),
             uses_hub: facts.uses_hub,
             audience: session.audience,
             disk_free: session.disk_free,
-            lacks_adapters: !facts.applies_adapters,
-            lacks_folder: facts.folder_problem.is_some(),
-            unreadable: facts.unreadable.clone(),
-            unpublished: facts.unpublished.clone(),
+            lacks_folder: store.folder_problem.is_some(),
+            unreadable: store.unreadable.clone(),
+            unpublished: store.unpublished.clone(),
             computes_wrongly: facts
                 .selftest_problem
                 .iter()
@@ -216,7 +210,7 @@ impl NodeInventory {
             queued: models_with(|model| model.waiting > 0),
             batch_slots: report.engine.as_ref().map_or(0, batch_slots),
             contexts: BTreeMap::new(),
-            uses: facts.uses.clone().unwrap_or_default(),
+            uses: facts.uses.clone(),
             has_cached_kv: false,
             failed: report.failed.iter().cloned().collect(),
             failed_loads: facts.failed_loads.clone(),

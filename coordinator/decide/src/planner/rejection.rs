@@ -70,8 +70,6 @@ pub enum Rejected {
     CopyWaits(CopyWait),
     /// The folder of the node's models is missing or unreadable.
     NoFolder,
-    /// The model has an adapter, which the node's version does not apply.
-    TooOld,
     /// The node's self-test has found wrong values.
     ComputesWrongly,
     /// The node's disk has no room for the weights.
@@ -186,7 +184,6 @@ impl fmt::Display for Rejected {
             ),
             Rejected::CopyWaits(wait) => wait.fmt(f),
             Rejected::ComputesWrongly => f.write_str("its self-test has found wrong values: see `pomona status`"),
-            Rejected::TooOld => f.write_str("its Pomona applies no adapters: update it"),
             Rejected::NoFolder => f.write_str("its models' folder is missing or unreadable, or this model's: see `pomona status`"),
             Rejected::NoDisk { need, room } => {
                 write!(f, "needs {} of disk, room for {}", Gib(*need), Gib(*room))
@@ -229,7 +226,6 @@ pub(crate) fn rank(rejected: &Rejected) -> u8 {
         Rejected::OtherContents | Rejected::Draining | Rejected::Cordoned | Rejected::LeaseEnds => 4,
         Rejected::CopyWaits(_)
         | Rejected::NoFolder
-        | Rejected::TooOld
         | Rejected::ComputesWrongly
         | Rejected::UnknownMemory
         | Rejected::Unfit(_)

@@ -169,7 +169,7 @@ impl<'a> Planning<'a> {
     }
 
     /// Removes replicas beyond the policy's count, the least fit and the lowest score first, while enough others are loaded.
-    pub(super) fn remove_surplus(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
+    pub(super) fn remove_excess(&mut self, model: &'a ModelRecord, policy: &ModelPolicy) {
         let Replicas::Count(count) = policy.replicas else {
             return;
         };
@@ -189,7 +189,7 @@ impl<'a> Planning<'a> {
             };
 
             staying.retain(|stays| *stays != id);
-            let why = format!("surplus replica (the policy asks for {count}), and this node ranked lowest");
+            let why = format!("excess replica (the policy asks for {count}), and this node ranked lowest");
             if self.answering(&staying, model) < count || !self.unload(id, &model.name, why) {
                 return;
             }

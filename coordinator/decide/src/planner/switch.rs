@@ -189,7 +189,7 @@ impl<'a> Planning<'a> {
     }
 
     /// Whether the model's policy allows one more replica than the plan has. Disconnected nodes count, because the
-    /// leader may still reach them, and would remove the surplus at once.
+    /// leader may still reach them, and would remove the excess at once.
     fn may_add(&self, want: &Want<'a>) -> bool {
         let counts = |site: &Site<'a>| {
             site.stands_in(&want.model.name) && !site.is_owners_copy(want.model, &want.policy)

@@ -212,22 +212,3 @@ fn changed_stop_tokens_reach_every_copy_although_the_digests_stay() {
     assert_eq!(world.update(mended), Reply::Done);
     assert_eq!((world.proposed(), world.copied_to()), (None, vec![MINI, LAPTOP]));
 }
-
-#[test]
-fn an_update_to_a_fine_tune_waits_for_every_holder_that_would_keep_serving_its_base() {
-    for has_adapter in [true, false] {
-        let (mut world, mut new) = (World::new(), version(2, &[1]));
-        if has_adapter {
-            new.record.digests.weights = ModelDigests::of_weights_with_adapter("w2");
-        }
-        for id in [OPERATOR, MINI] {
-            world.stage(id, new.clone(), Some(TestLoad::Passed));
-        }
-        world.node(LAPTOP).lacks_adapters = true;
-        assert_eq!(world.updates().is_ready(&new), !has_adapter);
-        assert_eq!(world.copied_to().contains(&LAPTOP), !has_adapter);
-
-        world.node(LAPTOP).stored.clear();
-        assert!(world.updates().is_ready(&new), "a Mac without the model serves no base");
-    }
-}

@@ -188,23 +188,6 @@ fn only_on_battery_a_laptop_loads_the_version_that_an_update_has_replaced() {
 }
 
 #[test]
-fn a_fine_tune_is_copied_to_no_node_that_is_too_old_for_it() {
-    for (weights, holders) in
-        [(ModelDigests::of_weights_with_adapter("w"), vec![1]), ("w".to_owned(), vec![1, 2])]
-    {
-        let mut world = World::new(&[4]);
-        world.state.catalogue.get_mut(&name(0)).unwrap().digests.weights = weights;
-        world.add(1, Rack, 64, [0]);
-        world.add(2, Rack, 64, []);
-        world.reported(1).serves = true;
-        world.reported(2).lacks_adapters = true;
-        world.policy(0, with_replicas(2));
-        world.settle();
-        assert_eq!(world.holders(0), holders);
-    }
-}
-
-#[test]
 fn only_a_retired_model_returns_with_its_pools() {
     for (removal, keeps_pools) in
         [(Command::RetireModel(name(0)), true), (Command::RemoveModel(name(0)), false)]

@@ -37,6 +37,7 @@ pub(super) async fn run_line(
         () = until_outdated(version, &progress) => {
             let failure = Failure::ModelNotLoaded {
                 model: model.to_owned(),
+                cause: pomona_common::failure::Absence::NotLoaded,
                 detail: "it was updated or removed".into(),
             };
             LineOutcome::Retry {

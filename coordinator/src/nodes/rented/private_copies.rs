@@ -10,9 +10,9 @@ use pomona_common::{Audience, ModelName, ModelRecord, NodeId};
 use pomona_decide::ClusterState;
 use pomona_raft::Replica;
 
-use super::is_of_team;
 use crate::nodes::connected::Connected;
 use crate::nodes::sessions::Sessions;
+use pomona_decide::is_of_team;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a failed deletion.

@@ -1,17 +1,15 @@
-//! Every kind of node against every request and message that names a model.
+//! Every kind of node against every request that names a model.
 
-use std::sync::Arc;
-
+use pomona_common::policy::plan::NodeTarget;
 use pomona_common::protocol::admin::AdminCall;
 use pomona_common::protocol::control::CoordinatorMessage;
 use pomona_common::{
-    Aliases, KeyId, LengthRefusal, LengthRefusals, MachineRole, ModelDigests, ModelRecord, Request,
-    SamplingDefaults, SamplingOverrides, TextPrompt, TextRequest, Truncation,
+    Aliases, KeyId, MachineRole, ModelDigests, ModelRecord, Request, SamplingDefaults, SamplingOverrides,
+    TextPrompt, TextRequest, Truncation, limits,
 };
-use pomona_decide::{NodeRecord, Revision};
+use pomona_decide::{Keep, ModelPolicy, NodeRecord, Revision, instructions, may_dial};
 
 use super::*;
-use crate::control::sent_state::SentState;
 
 const LAPTOP: NodeId = NodeId::from_bits(1);
 const RACK: NodeId = NodeId::from_bits(2);
@@ -59,13 +57,11 @@ fn text_request(model: &str) -> TextRequest {
     TextRequest::new(name(model), TextPrompt::Text("Hi".into()), 1)
 }
 
-fn work(model: &str) -> [StreamRequest; 5] {
+fn work(model: &str) -> [StreamRequest; 3] {
     [
         StreamRequest::Run(Box::new(Request::new(name(model)))),
         StreamRequest::Spill(Box::new(text_request(model))),
         StreamRequest::FetchText(name(model)),
-        StreamRequest::FetchSampling(name(model)),
-        StreamRequest::FetchVision(name(model)),
     ]
 }
 
@@ -120,70 +116,74 @@ fn a_rented_node_cannot_claim_the_cache_or_the_budget_of_a_key() {
     }
 }
 
-/// The number of messages that name the model.
-fn mentions(messages: &[CoordinatorMessage], model: &str) -> usize {
-    let texts = messages.iter().map(|message| format!("{message:?}"));
-    texts.filter(|text| text.contains(model)).count()
-}
-
-#[test]
-fn catalogue_aliases_and_sampling_follow_the_private_mark_both_ways() {
-    let private = Arc::new(state());
-    let mut public = state();
-    public.clouds.private.clear();
-    let public = Arc::new(public);
-    let mut sent = SentState::default();
-    for (state, secret) in [(&private, 0), (&public, 3), (&private, 0)] {
-        let updates = sent.updates(state, RENTED, 1);
-        assert_eq!((mentions(&updates, "open"), mentions(&updates, "secret")), (3, secret));
-        assert!(sent.updates(state, RENTED, 1).is_empty());
+/// Has every part of the state that holds names of models name these, for every node.
+fn name_everywhere(state: &mut ClusterState, models: &[ModelName]) {
+    let truncation = Truncation { version: 1, models: models.iter().cloned().collect() };
+    state.truncation.0.push_back(revision(truncation));
+    let pins: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
+    for model in models {
+        let policy = ModelPolicy { keep: Keep::Ttl(60), pins: pins.clone(), ..ModelPolicy::default() };
+        state.placement.policies.insert(model.clone(), policy);
     }
-    assert_eq!(mentions(&SentState::default().updates(&private, LAPTOP, 1), "secret"), 3);
+    let reason = format!("it has taken the place of {}", models[1]);
+    let target = NodeTarget {
+        generation: 1,
+        models: models.iter().map(|model| (model.clone(), reason.clone())).collect(),
+    };
+    state.plan.nodes.extend(pins.into_iter().map(|node| (node, target.clone())));
 }
 
 #[test]
-fn updates_truncation_and_length_refusals_name_a_private_model_only_to_the_team() {
+fn only_the_teams_instructions_name_a_private_model() {
     let mut state = state();
-    state
-        .truncation
-        .0
-        .push_back(revision(Truncation { version: 1, models: [name("open"), name("secret")].into() }));
-    let state = Arc::new(state);
-    let refusal = LengthRefusal { at_s: 1, machine: "mini".into() };
-    let refusals = LengthRefusals([(name("secret"), refusal)].into());
-    for (node, secret) in [(RACK, 5), (RENTED, 0), (UNKNOWN, 0)] {
-        let mut sent = SentState::default();
-        let mut messages = sent.updates(&state, node, 1);
-        messages.extend(sent.length_refusals(&state, node, refusals.clone()));
-        assert_eq!(mentions(&messages, "open"), 4, "{node}");
-        assert_eq!(mentions(&messages, "secret"), secret, "{node}");
-        assert_eq!(may_know(&state, node, &name("secret").next_version()), node == RACK);
+    name_everywhere(&mut state, &[name("open"), name("secret")]);
+    let names = |state: &ClusterState, node| {
+        let whole = format!("{:?}", instructions(state, node, "", 0));
+        ["open", "secret"].map(|model| whole.contains(model))
+    };
+
+    for (node, is_told) in [(LAPTOP, true), (RACK, true), (RENTED, false), (UNKNOWN, false)] {
+        assert_eq!(names(&state, node), [true, is_told], "{node}");
+        assert_eq!(may_know(&state, node, &name("secret").next_version()), is_told);
         assert!(may_know(&state, node, &name("open").next_version()));
     }
+    state.clouds.private.clear();
+    assert_eq!(names(&state, RENTED), [true, true]);
+}
+
+#[test]
+fn the_instructions_of_the_largest_cluster_arrive() {
+    let mut state = state();
+    let models = Vec::from_iter((0..limits::MODELS).map(|number| name(&format!("{number:x>128}"))));
+    let template = state.catalogue[&name("open")].clone();
+    for (number, model) in models.iter().enumerate() {
+        let digest = |part: usize| {
+            format!("{:064x}", (3 * number + part + 1) as u128 * 0x9e37_79b9_7f4a_7c15_f39c_c060)
+        };
+        let digests = ModelDigests { weights: digest(0), tokenizer: digest(1), template: digest(2) };
+        state
+            .catalogue
+            .insert(model.clone(), ModelRecord { name: model.clone(), digests, ..template.clone() });
+    }
+    state.nodes.extend(
+        (10..10 + limits::NODES as u128).map(|bits| (NodeId::from_bits(bits), NodeRecord::default())),
+    );
+    name_everywhere(&mut state, &models);
+
+    let instructions = Box::new(instructions(&state, RACK, "", 0));
+    assert!(instructions.catalogue.len() >= limits::MODELS && instructions.members.len() >= limits::NODES);
+    let sent = CoordinatorMessage::Instructions { position: 1, instructions };
+    let frame = pomona_wire::encode(&sent).unwrap();
+    assert!(pomona_wire::read_from(&mut frame.as_slice()).unwrap() == Some(sent));
 }
 
 #[test]
 fn the_teams_nodes_admit_no_rented_peer_while_a_model_is_private() {
     let mut state = state();
-    let mut sent = SentState::default();
-    let members = CoordinatorMessage::Members(vec![LAPTOP, RACK]);
-    assert!(sent.updates(&Arc::new(state.clone()), RACK, 1).contains(&members));
+    assert_eq!(instructions(&state, RACK, "", 0).members, [LAPTOP, RACK].into());
     assert!(may_dial(&state, RACK, RENTED), "last copies leave a rented node directly");
     state.clouds.private.clear();
-    let members = CoordinatorMessage::Members(vec![LAPTOP, RACK, RENTED]);
-    assert!(sent.updates(&Arc::new(state), RACK, 1).contains(&members));
-}
-
-#[test]
-fn only_a_rented_node_is_told_that_keys_are_required() {
-    let state = state();
-    let mut sent = SentState::default();
-    for is_required in [false, true, false] {
-        let message = CoordinatorMessage::KeysRequired(is_required);
-        assert_eq!(sent.keys_required(&state, RENTED, is_required), Some(message));
-        assert_eq!(sent.keys_required(&state, RENTED, is_required), None);
-    }
-    assert_eq!(SentState::default().keys_required(&state, LAPTOP, true), None);
+    assert_eq!(instructions(&state, RACK, "", 0).members, [LAPTOP, RACK, RENTED].into());
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(super) struct Overload {
     over_since: Option<Duration>,
     last_warm: Duration,
     last_reading: Duration,
-    /// Whether the last reading is over the budget while unmarked requests run, with no build or surplus to explain it.
+    /// Whether the last reading is over the budget while unmarked requests run, and neither a build nor their number explains it.
     is_unexplained: bool,
     /// Sum of such time during this overload.
     unexplained_for: Duration,
@@ -70,9 +70,9 @@ impl Overload {
         self.is_active = begins || (self.is_active && lasts);
 
         let was_unexplained = self.is_unexplained;
-        let has_surplus = unmarked > UNMARKED_SLOTS;
-        self.is_unexplained = is_over && !reading.is_building && unmarked > 0 && !has_surplus;
-        if has_surplus || !(is_over || self.is_active) {
+        let are_too_many = unmarked > UNMARKED_SLOTS;
+        self.is_unexplained = is_over && !reading.is_building && unmarked > 0 && !are_too_many;
+        if are_too_many || !(is_over || self.is_active) {
             self.unexplained_for = Duration::ZERO;
         } else if was_unexplained && self.is_unexplained {
             self.unexplained_for += elapsed.min(MAX_READING_GAP);

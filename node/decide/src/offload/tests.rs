@@ -68,8 +68,8 @@ impl Laptop {
         left
     }
 
-    fn surplus(&self) -> Vec<u128> {
-        let answers = self.offloader.surplus().into_iter();
+    fn leavers(&self) -> Vec<u128> {
+        let answers = self.offloader.leavers().into_iter();
         answers.map(|(request, _)| request.bits()).collect()
     }
 }
@@ -128,7 +128,7 @@ fn hot_laptop_offloads_eight_of_ten_new_requests() {
         let left = (1..=10).filter(|number| laptop.start(&agent(*number, 13_000)).1).count();
         assert_eq!(left, expected);
         assert_eq!(laptop.offloader.elsewhere().values().sum::<usize>(), expected);
-        assert!(laptop.surplus().is_empty());
+        assert!(laptop.leavers().is_empty());
     }
 }
 
@@ -138,9 +138,9 @@ fn running_requests_move_shortest_first_and_the_longest_two_stay() {
     for (number, tokens) in (1..).zip([13_000, 100_000, 500, 40_000, 20_000]) {
         laptop.start(&agent(number, tokens));
     }
-    assert!(laptop.surplus().is_empty());
+    assert!(laptop.leavers().is_empty());
     laptop.draw(HOT, 4);
-    assert_eq!(laptop.surplus(), [3, 1, 5]);
+    assert_eq!(laptop.leavers(), [3, 1, 5]);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_long_cached_conversation_displaces_a_short_one() {
     laptop.draw(HOT, 4);
     assert!(laptop.start(&agent(4, 100_000)).1, "it has no cache to lose");
     assert!(!laptop.start(&agent(1, 101_000)).1);
-    assert_eq!(laptop.surplus(), [2]);
+    assert_eq!(laptop.leavers(), [2]);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn queries_to_an_encoder_stay_on_a_hot_laptop() {
             Request { task: Task::Encode(pomona_common::Encoding { inputs }.into()), ..agent(number, 500) };
         assert!(!laptop.start(&query).1);
     }
-    assert!(laptop.surplus().is_empty());
+    assert!(laptop.leavers().is_empty());
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn marked_and_private_requests_stay_local_without_using_unmarked_slots() {
     assert!(!laptop.turn(&private(30), HOT, 60));
     assert!(!laptop.turn(&marked(ClassReason::Client, agent(31, 500)), HOT, 60));
     assert!(!laptop.start(&marked(ClassReason::Client, agent(31, 900))).1);
-    assert!(laptop.surplus().is_empty());
+    assert!(laptop.leavers().is_empty());
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn the_setting_keeps_all_unmarked_requests_local() {
     (laptop.is_enabled, laptop.shed_level) = (false, ShedLevel::MoveRunning);
     laptop.turn(&agent(1, 500), HOT, 60);
     assert!((1..=10).all(|number| !laptop.start(&agent(number, 900)).1));
-    assert!(laptop.surplus().is_empty());
+    assert!(laptop.leavers().is_empty());
 }
 
 #[test]
@@ -378,7 +378,7 @@ fn local_engine(report: &EngineReport) -> Option<LocalEngine<'_>> {
 proptest! {
     /// Each step starts a request, may end one, and reads the sensors.
     #[test]
-    fn only_the_shortest_unmarked_requests_beyond_the_limit_are_surplus(
+    fn only_the_shortest_unmarked_requests_beyond_the_limit_leave(
         steps in prop::collection::vec((200..900u32, any::<bool>(), 0..30usize, 10.0..90.0f32, 0..8u64), 1..40),
     ) {
         let mut laptop = Laptop::new();
@@ -397,10 +397,10 @@ proptest! {
             }
             laptop.draw(watts, seconds);
 
-            let surplus = laptop.surplus();
+            let leavers = laptop.leavers();
             let unmarked = local.iter().map(|(_, one)| one).filter(|one| is_unmarked(one));
-            let (moving, kept): (Vec<_>, Vec<_>) = unmarked.partition(|one| surplus.contains(&one.id.bits()));
-            prop_assert_eq!(moving.len(), surplus.len());
+            let (moving, kept): (Vec<_>, Vec<_>) = unmarked.partition(|one| leavers.contains(&one.id.bits()));
+            prop_assert_eq!(moving.len(), leavers.len());
             if laptop.offloader.is_limiting() {
                 prop_assert_eq!(kept.len(), UNMARKED_SLOTS.min(kept.len() + moving.len()));
             } else {

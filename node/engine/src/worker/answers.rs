@@ -109,11 +109,8 @@ impl Answers {
             if is_silent && (scheduler.is_served(id) || scheduler.is_preempted(id)) {
                 let so_far = sequence.prefill_so_far(share_of_step(id, &sequence.request.model), now);
                 let prefill = so_far.and_then(|so_far| scheduler.prefill_event(id, so_far, now));
-                let awaited = || {
-                    scheduler
-                        .awaited_prefill_event(id, now)
-                        .filter(|_| sequence.shows_prefill())
-                };
+                let awaited =
+                    || scheduler.awaited_prefill_event(id, now).filter(|_| sequence.shows_prefill());
                 events.send_for(id, prefill.or_else(awaited).unwrap_or(GenerationEvent::Progress))?;
             }
         }

@@ -45,8 +45,7 @@ impl Events {
 
     /// Tells the node of the GPU's error, with which the engine ends. The node then starts a new one.
     pub(crate) fn end_for_device(&self, message: &str, launch: Option<Launch>) -> Disconnected {
-        if let Some(failure) = DeviceFailure::of(message, launch)
-        {
+        if let Some(failure) = DeviceFailure::of(message, launch) {
             let _ = self.send(EngineEvent::DeviceFailed(failure));
         }
         Disconnected

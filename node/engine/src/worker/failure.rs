@@ -83,11 +83,7 @@ impl FailedStep {
     }
 
     /// The failure of the sequences that get no retry.
-    pub(crate) fn final_failure(
-        &self,
-        cause: &Cause,
-        is_damaged: bool,
-    ) -> Failure {
+    pub(crate) fn final_failure(&self, cause: &Cause, is_damaged: bool) -> Failure {
         let model = &self.model;
         let detail = match cause {
             _ if is_damaged => format!("{model} cannot answer: {DAMAGED_FILES}"),

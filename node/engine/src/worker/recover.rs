@@ -151,7 +151,7 @@ impl Worker {
         for id in self.scheduler.remove_model(model) {
             let has_output = self.sequences.get(id).is_some_and(|sequence| sequence.has_output());
             let failure = match weights {
-                Weights::Spoiled if has_output => Failure::spoiled_answer(),
+                Weights::Spoiled if has_output => Failure::SpoiledAnswer,
                 Weights::Spoiled | Weights::Unchanged => failure.clone(),
             };
             self.sequences.fail(id, failure, &self.events)?;

@@ -20,7 +20,12 @@ use crate::worker::models::LoadedModel;
 use crate::worker::tuning::{self, PendingTrial};
 
 impl Worker {
-    pub(super) fn load(&mut self, model: ModelName, folder: String, options: ModelOptions) -> Result<(), Disconnected> {
+    pub(super) fn load(
+        &mut self,
+        model: ModelName,
+        folder: String,
+        options: ModelOptions,
+    ) -> Result<(), Disconnected> {
         if self.models.contains(&model) {
             return self.events.send(EngineEvent::Loaded { model });
         }
@@ -118,7 +123,7 @@ impl Worker {
         self.transfers.forget_weights(&model);
         let weights = retired?;
         self.loads.forget(&model);
-        let failure = Failure::ModelNotLoaded { model: model.to_string(), detail: "it was unloaded".into() };
+        let failure = Failure::not_loaded(&model, "it was unloaded");
         self.close_lane(&model, &failure, weights)?;
         self.transfers.copies.fail_model(&model, &failure, &self.events)?;
         self.models.remove(&model);

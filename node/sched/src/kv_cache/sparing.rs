@@ -23,7 +23,7 @@ use crate::kv_pool::RowId;
 pub(crate) enum Spared {
     InUse,
     Protected,
-    /// Users' rows that have not expired, which the surplus sequences of other classes spare.
+    /// Users' rows that have not expired, which the surplus and overflow sequences of other classes spare.
     Warm,
 }
 

@@ -1,9 +1,9 @@
-//! Fills steps with *surplus* sequences, which take only what no other request needs.
+//! Fills steps with *surplus* answers and *overflow* requests, which take only what no other request needs.
 //!
-//! | surplus | rule |
+//! | kind | rule |
 //! |---|---|
-//! | a request's answers beyond `GUARANTEED_CHOICES` | queue last, wait for other prompts, and yield slot and memory |
-//! | those, and unmarked requests beyond `GUARANTEED_UNMARKED_SLOTS` | enter only if no conversation loses its cache |
+//! | surplus: a request's answers beyond `GUARANTEED_CHOICES` | queue last, wait for other prompts, and yield slot and memory |
+//! | those, and overflow: unmarked requests beyond `GUARANTEED_UNMARKED_SLOTS` | enter only if no conversation loses its cache |
 
 use pomona_common::policy::knobs::GUARANTEED_UNMARKED_SLOTS;
 use pomona_common::{Class, QueueClaim, limits};
@@ -49,7 +49,7 @@ pub(super) fn has_prompts_ahead(scheduler: &Scheduler, class: Class) -> bool {
     left.sum::<u32>() >= MAX_SHARED_PREFILL_TOKENS
 }
 
-/// Whether a waiting sequence is surplus, and its row of `size` would evict a conversation.
+/// Whether a waiting sequence is surplus or overflow, and its row of `size` would evict a conversation.
 pub(super) fn would_evict(scheduler: &Scheduler, id: SequenceId, size: RowSize) -> bool {
     let sequence = &scheduler.sequences[&id];
     let is_unmarked = |sequence: &Sequence| SlotClass::of_sequence(sequence) == SlotClass::Unmarked;
@@ -57,9 +57,9 @@ pub(super) fn would_evict(scheduler: &Scheduler, id: SequenceId, size: RowSize) 
         .running()
         .filter(|(id, other)| is_unmarked(other) && !is_surplus_answer(scheduler, **id, other.claim));
 
-    let is_surplus = is_surplus_answer(scheduler, id, sequence.claim)
-        || (is_unmarked(sequence) && unmarked.nth(GUARANTEED_UNMARKED_SLOTS as usize - 1).is_some());
-    is_surplus && shortfall(scheduler, sequence, size) > 0
+    let is_overflow = is_unmarked(sequence) && unmarked.nth(GUARANTEED_UNMARKED_SLOTS as usize - 1).is_some();
+    (is_overflow || is_surplus_answer(scheduler, id, sequence.claim))
+        && shortfall(scheduler, sequence, size) > 0
 }
 
 /// Selects surplus answers for preemption, until a row of `size` fits without evicting a conversation. Moves them from

@@ -38,7 +38,7 @@ impl Coordinators {
         }
 
         let catalogue = async {
-            while self.0.catalogues.lock().is_empty() {
+            while self.0.catalogue.lock().offered_by.is_empty() {
                 tokio::time::sleep(RETURN_POLL_INTERVAL).await;
             }
         };

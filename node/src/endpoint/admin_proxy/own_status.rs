@@ -11,11 +11,11 @@ use pomona_common::{ClusterId, ModelRecord, NodeId};
 use tokio::sync::watch;
 
 use crate::cluster::coordinators::Coordinators;
-use crate::cluster::instructions::Instructions;
 use crate::cluster::keys::Keys;
 use crate::machine::reporter::Reporter;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
+use pomona_common::protocol::instructions::Instructions;
 
 /// The parts of a node that its status is read from.
 #[derive(Clone)]
@@ -102,7 +102,7 @@ impl OwnStatus {
         node.selftest_problem.clone_from(&self.supervisor.view().borrow().selftest_problem);
         node.illness = self.supervisor.illness().map(|illness| illness.symptom);
         node.prefills = self.supervisor.prefills();
-        node.comfort_watts = self.instructions.borrow().comfort;
+        node.comfort_watts = self.instructions.borrow().power_budget;
         node.derive_state();
         node
     }

@@ -1,8 +1,7 @@
-//! Fetches what the node's endpoint needs to know of models that are stored elsewhere.
+//! Fetches the tokenizers of models that are stored elsewhere.
 
 use pomona_common::protocol::control::TextBundle;
-use pomona_common::{Class, Failure, ModelName, SamplingDefaults};
-use pomona_dispatch::VisionAnswer;
+use pomona_common::{Class, Failure, ModelName};
 use pomona_link::Session;
 use pomona_node_decide::{IngressTarget, LocalModel};
 
@@ -28,24 +27,6 @@ impl Ingress {
             }
         }
         None
-    }
-
-    pub(crate) async fn fetch_sampling(&self, model: &ModelName) -> Option<SamplingDefaults> {
-        for (_, session) in self.nearest_coordinators().await {
-            if let Some(defaults) = pomona_dispatch::fetch_sampling(&session, model).await {
-                return Some(defaults);
-            }
-        }
-        None
-    }
-
-    pub(crate) async fn fetch_vision(&self, model: &ModelName) -> VisionAnswer {
-        for (_, session) in self.nearest_coordinators().await {
-            if let Some(Ok(vision)) = pomona_dispatch::fetch_vision(&session, model).await {
-                return Ok(vision);
-            }
-        }
-        Err(Failure::vision_unknown(model))
     }
 
     /// The connected coordinators by number, nearest first. Waits for one that may only have stalled.

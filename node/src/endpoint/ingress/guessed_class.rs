@@ -30,6 +30,6 @@ impl Ingress {
     fn refuses_only_to_save_power(&self, part: &Request) -> bool {
         let is_target = self.list(Class::Batch).local().is_some() && self.here(part) != LocalModel::Absent;
         let instructions = self.instructions.borrow();
-        is_target && self.supervisor.power_saving().explains(instructions.shedding, instructions.comfort)
+        is_target && self.supervisor.power_saving().explains(instructions.shedding, instructions.power_budget)
     }
 }

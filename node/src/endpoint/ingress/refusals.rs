@@ -1,7 +1,7 @@
 //! The refusals of one round through a request's targets: which are still worth asking, and what the client gets.
 
 use pomona_common::{Failure, Seek};
-use pomona_dispatch::{is_unplanned, soonest_retry};
+use pomona_dispatch::soonest_retry;
 use pomona_node_decide::IngressTarget;
 
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Refusals {
             self.is_coordinator_lost = true;
             return;
         }
-        self.has_verdict |= target != IngressTarget::Here && !is_unplanned(&failure);
+        self.has_verdict |= target != IngressTarget::Here && !failure.is_unplanned();
         let is_full = matches!(failure, Failure::Overloaded { .. }) || failure.refuses_length();
         if (is_full || seek.is_optional()) && target != IngressTarget::Here {
             self.note_search(seek);
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn only_a_coordinator_with_a_majority_gives_a_verdict() {
-        let minority = (Coordinator(1), pomona_dispatch::unplanned(&"m".parse().unwrap()));
+        let minority = (Coordinator(1), Failure::unplanned(&"m".parse().unwrap()));
         let undecided = [minority.clone(), (Coordinator(2), Failure::NodeLost), (Here, exceeded(100))];
         assert!(after(&undecided).lack_verdict());
         assert!(!after(&[(Coordinator(2), exceeded(100)), minority]).lack_verdict());

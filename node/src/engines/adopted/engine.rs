@@ -19,9 +19,7 @@ use pomona_common::policy::callers::DISPLACED;
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::engine::{EngineCommand, EngineEvent, EngineReadings, EngineSettings};
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{
-    Class, Failure, FinishReason, ModelName, Request, TextRequest, Turnover,
-};
+use pomona_common::{Class, Failure, FinishReason, ModelName, Request, TextRequest, Turnover};
 use pomona_wire::WireError;
 use tokio::io::{AsyncWriteExt, BufReader, Stdout};
 use tokio::sync::mpsc;
@@ -169,7 +167,8 @@ impl Adapter {
         self.progress += 1;
         self.rescan_folders().await?;
         self.refuse_what_waited_too_long().await?;
-        let readings = EngineReadings { report: self.report(), progress: self.progress, ..EngineReadings::default() };
+        let readings =
+            EngineReadings { report: self.report(), progress: self.progress, ..EngineReadings::default() };
         self.send(&EngineEvent::Report(Box::new(readings))).await
     }
 
@@ -250,7 +249,8 @@ impl Adapter {
             let running: Vec<_> = self.running.values().map(|one| TakenSlot::of(&one.job)).collect();
             let servers = &self.servers;
             let slots = |model: &ModelName| servers.get(model).map_or_default(Server::slots);
-            let knobs = self.settings.knobs.entered(self.settings.batch_pace, self.settings.is_short_of_memory);
+            let knobs =
+                self.settings.knobs.entered(self.settings.batch_pace, self.settings.is_short_of_memory);
             let Some((sequence, job)) = self.queue.next(&knobs, &running, slots) else {
                 return;
             };

@@ -87,7 +87,8 @@ mod tests {
     }
 
     fn load(settings: &mut ModelSettings, model: &str, stored: &[ModelRecord]) -> Option<ModelOptions> {
-        let options = settings.for_load(&model.parse().unwrap(), stored, |name| format!("/store/{name}").into());
+        let options =
+            settings.for_load(&model.parse().unwrap(), stored, |name| format!("/store/{name}").into());
         (options != ModelOptions::default()).then_some(options)
     }
 

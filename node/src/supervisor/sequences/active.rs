@@ -247,7 +247,7 @@ impl Active {
     pub(super) fn loss(&self) -> Failure {
         let is_only_suspect =
             self.crashes > limits::RETRIES && !self.has_answered && !self.has_met_unwell_engine;
-        if is_only_suspect { Failure::suspected_prompt() } else { Failure::EngineLost }
+        if is_only_suspect { Failure::SuspectedPrompt } else { Failure::EngineLost }
     }
 
     /// The failure that sends it to another node instead of a retry here. If there is none, its router brings it back.

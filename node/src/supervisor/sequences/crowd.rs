@@ -15,7 +15,7 @@ pub(super) struct Crowd {
 impl Crowd {
     pub(super) fn note_refusal(&mut self, request: &Request) {
         // A job sends its line again, and an endpoint a later answer, so no client sees those refusals.
-        if !request.hints.is_job_line && !request.hints.is_later_answer {
+        if !request.hints.is_job_line && request.hints.place.is_first() {
             self.refused_at[request.class] = Some(Instant::now());
         }
     }

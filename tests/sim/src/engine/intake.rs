@@ -124,9 +124,7 @@ impl Engine {
 
 fn failure(refusal: Refusal, request: &Request) -> Failure {
     match refusal {
-        Refusal::UnknownModel => {
-            Failure::ModelNotLoaded { model: request.model.to_string(), detail: "not here".into() }
-        }
+        Refusal::UnknownModel => Failure::not_loaded(&request.model, "not here"),
         Refusal::ContextExceeded { tokens, context } => Failure::ContextExceeded { tokens, context },
         Refusal::QueueFull { retry_after_s, .. } => {
             Failure::Overloaded { detail: "queue is full".into(), retry_after_s }
@@ -135,8 +133,5 @@ fn failure(refusal: Refusal, request: &Request) -> Failure {
 }
 
 fn not_begun(request: &Request) -> GenerationEvent {
-    GenerationEvent::Failed(Failure::ModelNotLoaded {
-        model: request.model.to_string(),
-        detail: "the engine is started anew".into(),
-    })
+    GenerationEvent::Failed(Failure::not_loaded(&request.model, "the engine is started anew"))
 }

@@ -57,14 +57,14 @@ impl Node {
     /// Lets its answers look for targets.
     pub(super) fn advance_answers(&mut self, now: u64) -> Vec<Effect> {
         let late = self.late(now);
-        let surplus = self.offload.as_ref().map(|offload| offload.surplus());
-        let surplus = surplus.unwrap_or_default();
+        let leavers = self.offload.as_ref().map(|offload| offload.leavers());
+        let leavers = leavers.unwrap_or_default();
         let mut bounds = BTreeMap::new();
-        for number in surplus.iter().copied() {
+        for number in leavers.iter().copied() {
             bounds.extend(self.handover_within(number, now).map(|within| (number, within)));
         }
         let mut answers = std::mem::take(&mut self.answers);
-        let view = View { late, surplus, bounds, ..self.view(now) };
+        let view = View { late, leavers, bounds, ..self.view(now) };
         let next = answers.tick(&view, now);
         self.answers = answers;
         self.follow(next, now)
@@ -116,7 +116,7 @@ impl Node {
             let budget = self.comfort.map(|watts| Watts(watts as f32));
             let reading = PowerReading::of(&self.mac.report(), budget);
             let is_laptop = self.mac.kind.role == MachineRole::Laptop;
-            offload.observe(is_laptop, reading, self.shedding.1.shed_level, at);
+            offload.observe(is_laptop, reading, self.shedding.shed_level, at);
         }
     }
 
@@ -124,7 +124,7 @@ impl Node {
         View {
             id: self.id,
             now: self.clock(now),
-            shed_level: self.shedding.1.shed_level,
+            shed_level: self.shedding.shed_level,
             illness: self.illness(now),
             loaded: self
                 .engine
@@ -139,7 +139,7 @@ impl Node {
             is_late: false,
             is_busy: false,
             late: Default::default(),
-            surplus: Default::default(),
+            leavers: Default::default(),
             bounds: BTreeMap::new(),
         }
     }

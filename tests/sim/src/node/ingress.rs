@@ -34,7 +34,7 @@ pub(super) struct View<'a> {
     /// Answers granted here that will be late.
     pub(super) late: BTreeSet<u64>,
     /// Running answers that should move.
-    pub(super) surplus: BTreeSet<u64>,
+    pub(super) leavers: BTreeSet<u64>,
     /// Longest times elsewhere, for the answers that have one.
     pub(super) bounds: BTreeMap<u64, Duration>,
 }
@@ -78,7 +78,7 @@ impl Targets<IngressTarget> for View<'_> {
     }
 
     fn offloads(&self, place: IngressTarget, number: u64) -> bool {
-        place == IngressTarget::Here && self.surplus.contains(&number)
+        place == IngressTarget::Here && self.leavers.contains(&number)
     }
 
     fn silence(&self, place: IngressTarget) -> Option<(NodeId, Duration)> {

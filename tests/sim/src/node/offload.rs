@@ -66,9 +66,9 @@ impl Offload {
     }
 
     /// Running answers that should move.
-    pub(super) fn surplus(&self) -> BTreeSet<u64> {
-        let surplus = self.offloader.surplus().into_iter();
-        surplus.map(|(request, _)| request.bits() as u64).collect()
+    pub(super) fn leavers(&self) -> BTreeSet<u64> {
+        let leavers = self.offloader.leavers().into_iter();
+        leavers.map(|(request, _)| request.bits() as u64).collect()
     }
 
     /// Follows an answer to the place that has `rest` of it; `here` is this node.

@@ -47,7 +47,7 @@ impl Node {
         let warmth = Warmth::of(&report);
         let comfort = self.comfort.filter(|_| self.is_paced);
         let comfort = comfort.map(|watts| Watts(watts as f32));
-        let works = self.engine.running_of(Class::Batch) > 0 && self.shedding.1.shed_level < ShedLevel::Pause;
+        let works = self.engine.running_of(Class::Batch) > 0 && self.shedding.shed_level < ShedLevel::Pause;
         let at = Duration::from_millis(self.machine.running(now));
         self.promptness.note_strain(Strain::of(&report), at);
         let pace = self.pacer.look(warmth, comfort, works, at);

@@ -33,7 +33,8 @@ impl Node {
         }
 
         let mut effects = self.pass_on(ended, now);
-        effects.extend(self.tell_all(&NodeMessage::Declines(declines)));
+        let report = self.whole_report(now);
+        effects.extend(self.tell_all(&report));
         effects
     }
 

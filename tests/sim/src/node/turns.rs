@@ -119,7 +119,7 @@ impl Node {
     }
 
     pub(super) fn facts(&self, now: u64) -> NodeFacts {
-        let uses = self.reports_use.then(|| self.turns.turns.uses(self.clock(now)));
+        let uses = if self.reports_use { self.turns.turns.uses(self.clock(now)) } else { Default::default() };
         NodeFacts {
             uses,
             illness: self.illness(now),

@@ -51,7 +51,7 @@ impl Node {
         if !self.engine.is_wedged() && self.watchdog.is_canary(CANARY) {
             self.watchdog.answered();
         }
-        let (shed_level, is_short) = (self.shedding.1.shed_level, self.is_short_of_memory());
+        let (shed_level, is_short) = (self.shedding.shed_level, self.is_short_of_memory());
         let mut asked = self.engine.asked();
         let seen = EngineObservation {
             works: asked.any(|(_, one)| !may_stand(one.class, shed_level, self.pace, is_short)),
@@ -83,7 +83,7 @@ impl Node {
         let out = self.engine.unwedge(self.machine.running(now) * 1000);
         effects.extend(self.pass_on(out, now));
         // Apply what it missed.
-        self.engine.set_knobs(self.knobs.shed(self.shedding.1));
+        self.engine.set_knobs(self.knobs.shed(self.shedding));
         effects.extend(self.follow_target(now));
         effects
     }

@@ -116,9 +116,7 @@ impl World {
                 client.made_by = accounting.node;
                 End::Finished
             }
-            GenerationEvent::Failed(Failure::TooLarge { .. } | Failure::ContextExceeded { .. }) => {
-                End::TooLarge
-            }
+            GenerationEvent::Failed(Failure::ContextExceeded { .. }) => End::TooLarge,
             _ => End::Failed { moves },
         };
         client.end = Some(end);

@@ -72,8 +72,8 @@ impl World {
 
     fn change_store(&mut self, node: usize, change: impl FnOnce(&mut Vec<ModelRecord>)) {
         change(&mut self.nodes[node].stored);
-        let models = self.nodes[node].stored.clone();
-        let effects = self.nodes[node].tell_all(&NodeMessage::Store { models });
+        let store = Box::new(self.nodes[node].store_listing());
+        let effects = self.nodes[node].tell_all(&NodeMessage::Store(store));
         self.apply_node_effects(node, effects);
     }
 

@@ -32,6 +32,7 @@ fn has_own_check(facts: &Facts, item: &Item) -> bool {
         | Topic::JobStorage
         | Topic::Expiry
         | Topic::PrivateNames
+        | Topic::OldVersions
         | Topic::Other => false,
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use pomona_common::protocol::generation::GenerationEvent;
-use pomona_common::{Failure, limits};
+use pomona_common::{AnswerPlace, Failure, limits};
 
 use super::Answers;
 use crate::pipeline::answer_plan::AnswerPlan;
@@ -19,16 +19,16 @@ impl Answers {
         let rest = self.choices[index].pending.as_ref().and_then(|pending| pending.rest.clone());
 
         let mut plan = rest.map_or_else(|| own.clone(), |rest| own.again(rest));
-        plan.work.hints.is_later_answer = true;
-        plan.work.hints.is_surplus = self.is_surplus(index);
-        self.choices[index].is_surplus = plan.work.hints.is_surplus;
-        if plan.work.hints.is_surplus {
+        let is_surplus = self.is_surplus(index);
+        plan.work.hints.place = if is_surplus { AnswerPlace::Surplus } else { AnswerPlace::Later };
+        self.choices[index].is_surplus = is_surplus;
+        if is_surplus {
             plan.for_clouds = Err("a list's further answers wait for a machine");
         }
         plan
     }
 
-    /// Whether the request's guaranteed answers are all earlier ones.
+    /// Whether [`limits::GUARANTEED_CHOICES`] earlier answers are still running.
     fn is_surplus(&self, index: usize) -> bool {
         let unfinished = self.choices[..index].iter().filter(|choice| choice.accounting.is_none());
         unfinished.count() >= limits::GUARANTEED_CHOICES

@@ -10,7 +10,7 @@ use super::timestamp;
 use crate::access::Caller;
 use crate::backend::context_limit::usable_context;
 use crate::backend::naming::{DEFAULT_TAG, listed};
-use crate::backend::vision_lookup::{each_sees, sees};
+use crate::backend::sees;
 use crate::backend::{Backend, origin_of};
 use crate::request::fields::{boolean, object, text};
 
@@ -21,14 +21,13 @@ const FOREVER_S: u64 = 100 * 365 * 24 * 3600;
 
 /// The models that the caller may ask for, also under their aliases. Capabilities that only a tokenizer tells are left
 /// to `/api/show`.
-pub(crate) async fn tags<B: Backend>(backend: &B, caller: &Caller) -> Value {
+pub(crate) fn tags<B: Backend>(backend: &B, caller: &Caller) -> Value {
     let mut models = listed(backend.models(), &backend.aliases());
     models.retain(|(_, record)| caller.may_ask(&record.name).is_ok());
-    let visions = each_sees(backend, &models).await;
     let mut entries = Vec::new();
-    for ((name, record), vision) in models.iter().zip(visions) {
+    for (name, record) in &models {
         let mut entry = entry(name, record);
-        entry["capabilities"] = capabilities(record.task(), None, vision).into();
+        entry["capabilities"] = capabilities(record.task(), None, sees(backend, record)).into();
         entries.push(entry);
     }
     json!({ "models": entries })
@@ -70,20 +69,17 @@ pub(crate) async fn show<B: Backend>(backend: &B, record: &ModelRecord, origin: 
     // Editors ask about every model, and give up the whole list if one of them fails.
     let has_files = record.task().is_chat() && !record.digests.is_adopted();
     let text = if has_files { backend.text(record).await.ok() } else { None };
-    let vision = sees(backend, record).await;
+    let vision = sees(backend, record);
     let capabilities = capabilities(record.task(), text.as_deref(), vision);
     // Continue looks for `.Suffix` here before it sends one.
     let template =
         if capabilities.contains(&"insert") { "{{ .Prompt }}{{ .Suffix }}" } else { "{{ .Prompt }}" };
     let mut info = json!({ "general.architecture": ARCHITECTURE, "general.basename": record.name });
     info[format!("{ARCHITECTURE}.context_length")] = usable_context(backend, record, origin).into();
-    let parameters = match text {
-        Some(_) => {
-            let own = backend.own_sampling(record).await.unwrap_or_default();
-            parameters(&backend.sampling_overrides(&record.name).or(own))
-        }
-        None => Vec::new(),
-    };
+    let parameters = text
+        .as_ref()
+        .and(backend.settings(record))
+        .map_or_default(|own| parameters(&backend.sampling_overrides(&record.name).or(own.sampling)));
     let mut modelfile = vec![format!("FROM {}\n", record.name)];
     modelfile.extend(parameters.iter().map(|line| format!("PARAMETER {line}\n")));
     let mut shown = json!({

@@ -9,6 +9,7 @@ use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use pomona_common::protocol::control::TextBundle;
+use pomona_common::version_settings::VersionSettings;
 use pomona_common::vision::{VisionFamily, VisionSpec, is_image_id};
 use pomona_common::{AnswerSource, Failure, ModelDigests, ModelRecord, NodeId, Request, TextRequest};
 use pomona_text::ModelText;
@@ -46,10 +47,8 @@ pub(super) fn prompt_text(request: &Request) -> String {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Cluster {
     Current,
-    /// Its node is back after the first look-up of a model's vision.
+    /// Its node is back after the first look-up of a model's settings.
     Reconnecting,
-    /// No node is connected, and a cloud takes all that it may.
-    Offline,
     /// A cloud takes all that it may.
     Full,
 }
@@ -116,18 +115,15 @@ impl Fake for Seer {
         text_bundle()
     }
 
-    fn vision_spec(&self, model: &ModelRecord) -> Result<Option<VisionSpec>, Failure> {
-        match (self.cluster, self.was_asked.swap(true, Ordering::Relaxed)) {
-            (Cluster::Offline, _) | (Cluster::Reconnecting, false) => {
-                Err(Failure::vision_unknown(&model.name))
-            }
-            _ => Ok((model.name.as_str() != "blind")
-                .then_some(VisionSpec { family: VisionFamily::Qwen { cell: 32 }, image_token: IMAGE_TOKEN })),
-        }
+    fn version_settings(&self, model: &ModelRecord) -> Option<VersionSettings> {
+        let is_known = self.was_asked.swap(true, Ordering::Relaxed) || self.cluster != Cluster::Reconnecting;
+        let spec = VisionSpec { family: VisionFamily::Qwen { cell: 32 }, image_token: IMAGE_TOKEN };
+        let vision = (model.name.as_str() != "blind").then_some(spec);
+        is_known.then(|| VersionSettings { vision, ..VersionSettings::default() })
     }
 
     fn source(&self, text: Option<&TextRequest>) -> AnswerSource {
-        let Some(text) = text.filter(|_| matches!(self.cluster, Cluster::Full | Cluster::Offline)) else {
+        let Some(text) = text.filter(|_| self.cluster == Cluster::Full) else {
             return AnswerSource::Node(NodeId::from_bits(1));
         };
         self.cloud_bodies.lock().unwrap().extend(text.body.clone());

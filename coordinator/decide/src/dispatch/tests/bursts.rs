@@ -83,9 +83,9 @@ fn a_lists_surplus_answers_send_no_other_request_off_the_rack() {
         scene.limit_to_own_macs();
         for id in [RACK, SPARE] {
             scene.send(id, 32 - surplus_answers);
-            scene.request.hints.is_surplus = true;
+            scene.request.hints.place = pomona_common::AnswerPlace::Surplus;
             scene.send(id, surplus_answers);
-            scene.request.hints.is_surplus = false;
+            scene.request.hints.place = pomona_common::AnswerPlace::First;
             if is_reported {
                 scene.node(id).in_flight.note_report();
                 scene.node(id).surplus_answers = surplus_answers;

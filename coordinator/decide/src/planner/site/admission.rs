@@ -78,9 +78,6 @@ impl Site<'_> {
         if self.stored(model).is_some() {
             return Err(Rejected::OtherContents);
         }
-        if self.node.is_too_old_for(model) {
-            return Err(Rejected::TooOld);
-        }
         if self.node.lacks_folder {
             return Err(Rejected::NoFolder);
         }
@@ -153,7 +150,6 @@ impl Site<'_> {
         match self.stored(model) {
             Some(own) if own.digests == model.digests => Ok(()),
             Some(_) => Err(Rejected::OtherContents),
-            None if self.node.is_too_old_for(model) => Err(Rejected::TooOld),
             None if self.node.lacks_folder => Err(Rejected::NoFolder),
             // A model that was deleted from this node is copied back only if its policy has a pin or a replica count.
             None if self.node.removed.contains(&model.name)

@@ -172,18 +172,18 @@ fn an_error_of_mlx_is_retried_and_blames_nothing() {
 fn a_gpu_error_ends_the_engine_and_is_reported() {
     let folder = with_long_context("plain");
     let mut engine = exact(folder.path(), false);
-        let id = engine.start(request(&letters(50), Sampling::greedy()));
-        engine.work_until(|worker| worker.sequences[id].answer.len() == 1);
+    let id = engine.start(request(&letters(50), Sampling::greedy()));
+    engine.work_until(|worker| worker.sequences[id].answer.len() == 1);
 
-        let failed = super::FailedStep { model: model_name(), ids: vec![id], rows: vec![1] };
-        let error = Exception::custom("[METAL] Command buffer execution failed: Impacting Interactivity");
-        assert!(engine.worker.recover(&failed, error.into()).is_err());
+    let failed = super::FailedStep { model: model_name(), ids: vec![id], rows: vec![1] };
+    let error = Exception::custom("[METAL] Command buffer execution failed: Impacting Interactivity");
+    assert!(engine.worker.recover(&failed, error.into()).is_err());
 
-        let reported = engine.take_all_events().into_iter().find_map(|event| match event {
-            EngineEvent::DeviceFailed(failure) => Some((failure.fault, failure.launch?.keys)),
-            _ => None,
-        });
-        assert_eq!(reported, Some((DeviceFault::Watchdog, 50)));
+    let reported = engine.take_all_events().into_iter().find_map(|event| match event {
+        EngineEvent::DeviceFailed(failure) => Some((failure.fault, failure.launch?.keys)),
+        _ => None,
+    });
+    assert_eq!(reported, Some((DeviceFault::Watchdog, 50)));
 }
 
 #[test]

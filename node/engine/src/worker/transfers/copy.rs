@@ -59,10 +59,7 @@ impl Copies {
     ) -> Result<(), Failure> {
         let socket = self.socket.take().filter(|(owner, _)| *owner == id);
         let Some(lane) = parts.models.lane(&request.model) else {
-            return Err(Failure::ModelNotLoaded {
-                model: request.model.to_string(),
-                detail: "it is not loaded in this engine".into(),
-            });
+            return Err(Failure::not_loaded(&request.model, "it is not loaded in this engine"));
         };
         if parts.tuner.is_short_of_memory {
             return Err(overloaded("this node is short of memory"));

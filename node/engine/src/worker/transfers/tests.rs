@@ -319,7 +319,11 @@ fn an_unloaded_models_kv_is_saved_served_and_saved_again() {
         let mut source = with_disk(&model, source_folder.path());
         let expected = source.run(vec![long.clone()]).remove(0);
         let name: ModelName = "tiny".parse().unwrap();
-        let load = EngineCommand::Load { model: name.clone(), folder: model.path().display().to_string(), options: ModelOptions::default() };
+        let load = EngineCommand::Load {
+            model: name.clone(),
+            folder: model.path().display().to_string(),
+            options: ModelOptions::default(),
+        };
         for command in [EngineCommand::Unload(name), load] {
             source.worker.handle_command(command).unwrap();
         }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pomona_common::failure::{ADOPTED_SERVER, InvalidCode};
+use pomona_common::failure::{Absence, InvalidCode};
 use pomona_common::policy::timeouts::ProgressTimeouts;
 use pomona_common::protocol::generation::GenerationEvent;
 use pomona_common::{Accounting, Class, Failure, FinishReason, ModelName, TextRequest, Usage};
@@ -321,12 +321,12 @@ fn accounting(job: &Job, began: Instant, usage: Option<Usage>, knob_version: u64
 /// Translates a server's error for the user. What another machine may do better becomes [`Failure::ModelNotLoaded`]:
 /// the request is tried elsewhere as long as nothing was sent.
 fn failure(error: &UpstreamError, job: &Job) -> Failure {
-    let text = format!("{ADOPTED_SERVER}: {error}");
+    let text = format!("the server of this model: {error}");
     match error {
         _ if error.is_context_exceeded() => Failure::invalid("", InvalidCode::ContextLengthExceeded, text),
         UpstreamError::Refused { status: 400 | 413 | 422, .. } | UpstreamError::Filtered => {
             Failure::invalid("", InvalidCode::InvalidValue, text)
         }
-        _ => Failure::not_loaded(&job.request.model, text),
+        _ => Failure::absent(&job.request.model, Absence::AdoptedServer, text),
     }
 }

@@ -55,7 +55,7 @@ fn last_is_not_never() {
 }
 
 #[test]
-fn an_ill_mac_gets_a_counted_replica_last_and_loses_a_surplus_one_first() {
+fn an_ill_mac_gets_a_counted_replica_last_and_loses_an_excess_one_first() {
     for symptom in [Symptom::Failing, SILENT, SLOW] {
         for has_all in [false, true] {
             let mut world = cluster(&[18], &[(Rack, 128, 500, &[0]), (Rented, 32, 500, &[0])]);

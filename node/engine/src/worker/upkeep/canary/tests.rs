@@ -50,7 +50,7 @@ fn rejection(engine: &Engine) -> Vec<&'static str> {
         EngineEvent::Unloaded(_) => Some("unloaded"),
         EngineEvent::Sequence { event, .. } => match event {
             GenerationEvent::Failed(Failure::EngineLost) => Some("start again"),
-            GenerationEvent::Failed(failure) if failure.is_spoiled_answer() => Some("spoiled answer"),
+            GenerationEvent::Failed(Failure::SpoiledAnswer) => Some("spoiled answer"),
             GenerationEvent::Failed(_) => Some("failed"),
             GenerationEvent::Chunk(_) => Some("token"),
             _ => None,
@@ -179,7 +179,9 @@ fn kv_of_spoiled_weights_reaches_no_disk() {
         for is_spoiled in [false, true] {
             let (model, disk) = (with_long_context(TINY), tempfile::tempdir().unwrap());
             let mut engine = Engine::like_metal(model.path(), Emulation::default());
-            engine.worker.change_settings(|settings| settings.disk_cache = Some(disk_cache(disk.path(), &[0])));
+            engine
+                .worker
+                .change_settings(|settings| settings.disk_cache = Some(disk_cache(disk.path(), &[0])));
             if is_spoiled {
                 spoil_norm(&engine, FINITE);
             }
