@@ -18,7 +18,7 @@ use crate::Scale;
 use crate::former::{SOON, holders, is_whole, status};
 use crate::rolling_restart::{ENGINE, makes_keys};
 
-/// Only the rack's Mac stores this model, so nobody serves it while that Mac is refused.
+/// Only the rack's Mac stores this model, so the team lacks the model while that Mac is refused.
 const RACKS_MODEL: &str = "racks";
 const JOB_LINES: usize = 400;
 /// Packs the `pomona` of the folder $1 as the archive $0. The echo engine needs no `pomona-engine`.

@@ -10,7 +10,7 @@ use crate::model_versions::ModelVersions;
 use crate::protocol::folder_problem::FolderProblem;
 use crate::version_settings::VersionSettings;
 
-/// A node's store as one value, so that no coordinator knows a model before its mark, or an empty list without its cause.
+/// A node's store as one value, so that models arrive with their marks, and an empty list with its `folder_problem`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreListing {

@@ -34,7 +34,7 @@ pub(super) fn for_node(
     CoordinatorFacts {
         settings: settings.collect(),
         contexts: contexts.map(|(model, context)| (model.clone(), *context)).collect(),
-        // They name the team's models and machines.
+        // Refusals name the team's models and machines.
         length_refusals: if is_of_team { backend.length_refusals() } else { Default::default() },
         needs_keys: state.is_rented(node)
             && !state.has_removed_coordinator(replica.number())

@@ -15,7 +15,7 @@ pub(super) struct KnownSettings {
     claims: ByVersion<Claim>,
 }
 
-/// One holder's word.
+/// The settings that one holder has reported.
 #[derive(Debug)]
 struct Claim {
     settings: VersionSettings,

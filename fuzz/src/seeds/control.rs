@@ -1,4 +1,4 @@
-//! One frame of every message on the control stream.
+//! A frame for every message on the control stream.
 
 use pomona_common::machine::gpu_limits::{GpuLimits, LengthLimit, MemoryLimit};
 use pomona_common::machine::report::{ClassReport, EngineReport, ModelProgress, NodeReport};

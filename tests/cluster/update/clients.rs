@@ -29,7 +29,7 @@ impl Outcomes {
     }
 }
 
-/// Asks a Mac's own endpoint, except while somebody holds `rest`. Asserts that no answer is lost, and counts them.
+/// Asks a Mac's own endpoint, except while the test has locked `rest`. Asserts that no answer is lost, and counts them.
 pub(super) fn edit(port: u16, rest: &RwLock<()>, stop: &AtomicBool) -> usize {
     let mut answers = Vec::new();
     while !stop.load(Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! Admits a request for answers, vectors or a count: checks its model and class against its key, and gives it a place.
+//! Admits a request for answers, vectors or a count: checks the model and class against the key, and gives a [`Place`].
 
 use std::time::Instant;
 

@@ -47,7 +47,7 @@ pub(super) fn prompt_text(request: &Request) -> String {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Cluster {
     Current,
-    /// Its node is back after the first look-up of a model's settings.
+    /// The model's holder is back after the first look-up of a model's settings.
     Reconnecting,
     /// A cloud takes all that it may.
     Full,
