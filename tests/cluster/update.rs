@@ -20,7 +20,9 @@ use crate::rolling_restart::{ENGINE, makes_keys};
 
 /// Only the rack's Mac stores this model, so the team lacks the model while that Mac is refused.
 const RACKS_MODEL: &str = "racks";
-const JOB_LINES: usize = 400;
+/// The early job runs for longer than the first update takes.
+const EARLY_LINES: usize = 1200;
+const LATE_LINES: usize = 50;
 /// Packs the `pomona` of the folder $1 as the archive $0. The echo engine needs no `pomona-engine`.
 const PACK: &str = r#"mkdir -p pomona/bin pomona/libexec/pomona pomona/share && : >pomona/share/empty &&
     cd pomona/libexec/pomona && cp "$1/pomona" . &&
@@ -65,9 +67,9 @@ fn update(count: usize, packages: &Packages) -> Value {
     assert!(first.pomona(&["knobs", "set", "batch.window_ms=60"]).0);
     let (teams_port, laptops_port) = (first.coordinator, team.laptop.node);
     let [early, late] = [&early_key, &late_key].map(|key| Client { port: teams_port, key });
-    let job = input((0..JOB_LINES).map(|line| racks_request(&format!("Line {line}"))));
+    let job = |lines| input((0..lines).map(|line| racks_request(&format!("Line {line}"))));
     early.wait_ready();
-    let early_job = early.submit(&job);
+    let early_job = early.submit(&job(EARLY_LINES));
 
     // An editor rests while its own Mac is updated: the coordinators' Macs in turn, and the laptop last.
     let ports: Vec<u16> = team.coordinators.iter().map(|mac| mac.node).chain([laptops_port]).collect();
@@ -88,7 +90,7 @@ fn update(count: usize, packages: &Packages) -> Value {
             team.update_coordinator(nth, packages);
         }
         team.names_refused_macs();
-        let late_job = late.submit(&job);
+        let late_job = late.submit(&job(LATE_LINES));
         team.update_rented(packages);
         assert!(!has_ended(&late.batch(&late_job)), "a job waits for its model's Mac");
         update_as_node_add_does(&mut team.rack, packages);
@@ -106,8 +108,10 @@ fn update(count: usize, packages: &Packages) -> Value {
     });
 
     let first = &team.coordinators[0];
-    for (client, id, key) in [(early, early_job, "early"), (late, late_job, "late")] {
-        assert_billed_once(first, key, &client.complete_output(&id, JOB_LINES));
+    for (client, id, key, lines) in
+        [(early, early_job, "early", EARLY_LINES), (late, late_job, "late", LATE_LINES)]
+    {
+        assert_billed_once(first, key, &client.complete_output(&id, lines));
     }
     let answered: u64 = asked.iter().map(|outcomes| outcomes.answered).sum();
     eventually("the report has the team's answers", SOON, || {
@@ -151,6 +155,10 @@ impl Team {
             }
             mac.start_up(ENGINE);
             eventually("it knows a leader", SOON, || status(&mac)["raft"]["leader"].is_u64());
+            // In the rack, a job would bring it the rack's model.
+            eventually("its node is a laptop", SOON, || {
+                mac.pomona(&["node", "role", mac.node_id().trim(), "laptop"]).0
+            });
             coordinators.push(mac);
         }
         let first = &coordinators[0];
@@ -164,6 +172,7 @@ impl Team {
             mac
         });
         eventually("the rack has its model", SOON, || holders(first, RACKS_MODEL) == 1);
+        first.json(&["model", "place", RACKS_MODEL, "--pool=rack"]);
         first.json(&["model", "place", MODEL, "--pool=laptop", "--pool=rack", "--pool=rented"]);
         let rent = ["--role", "rented", "--lease-hours", "720", "--name", "rented"];
         first.json(&[&["node", "add", "mini", "--package", path_of(&packages.old)][..], &rent].concat());
@@ -179,10 +188,7 @@ impl Team {
             self.coordinators.iter().all(|mac| is_whole(mac, count))
         });
         eventually("all Macs are connected", SOON, || self.named_as("connected").len() == count + 3);
-        eventually("all Macs store the model", SOON, || {
-            let nodes = status(first)["nodes"].take();
-            nodes.as_array().into_iter().flatten().all(|node| node["stored"].to_string().contains(MODEL))
-        });
+        eventually("all Macs have the model", SOON, || holders(first, MODEL) == count + 3);
     }
 
     /// The names of the Macs that have this flag in the first coordinator's status.
@@ -265,7 +271,7 @@ fn goes_back_if_too_early(team: &mut Team, packages: &Packages) {
 
     let (ok, out, errors) = team.rack.pomona(&["update", path_of(&packages.new), "--yes"]);
 
-    assert!(!ok && errors.contains("the update failed"), "{out}{errors}");
+    assert!(!ok && errors.contains("is back, with its state"), "{out}{errors}");
     assert_eq!(team.rack.pomona(&["--version"]).1, version);
     team.rack.start_node(ENGINE);
     eventually("the rack has its model", SOON, || holders(&team.coordinators[0], RACKS_MODEL) == 1);

@@ -139,13 +139,13 @@ async fn an_outdated_client_is_named_and_gets_the_reason() -> Result<(), Box<dyn
     let server = Endpoint::server(loopback(), authority.issue(Role::Coordinator(1))?)?;
     let name = Role::Coordinator(1).server_name(authority.cluster());
     let node = authority.issue(Role::Node(NodeId::from_bits(7)))?;
-    let config = tls::client_config(&node, Purpose::Control.protocols(29))?;
+    let config = tls::client_config(&node, Purpose::Control.protocols(30))?;
     let socket = quinn::Endpoint::client(loopback())?;
     let connecting = socket.connect_with(config, server.local_address()?, &name)?;
     let incoming = server.accept().await.ok_or("the port is closed")?;
     let refusal = incoming.finish().await.err().ok_or("the client got in")?;
     let closed = connecting.await?.closed().await;
     assert_matches!(refusal, crate::LinkError::OutdatedPeer { peer, .. } if peer == node.role());
-    assert!(closed.to_string().contains("version 29 is too old (30 is the oldest supported)"), "{closed}");
+    assert!(closed.to_string().contains("version 30 is too old (31 is the oldest supported)"), "{closed}");
     Ok(())
 }

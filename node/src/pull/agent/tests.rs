@@ -63,12 +63,13 @@ fn status(agent: &Agent, url: &str) -> Result<u16, String> {
 }
 
 #[test]
-fn plain_http_takes_https_proxy_only_without_a_direct_way() {
+fn plain_http_takes_only_its_own_proxy_and_sends_it_the_password() {
     let (mirror, proxy) = (StandIn::start(OK), StandIn::start(OK));
-    let agent = agent(&[("HTTPS_PROXY", &proxy.url.replace("//", "//me:p%40ss@"))]);
-    assert_eq!(status(&agent, &mirror.url), Ok(200));
+    let with = |variable| agent(&[(variable, &proxy.url.replace("//", "//me:p%40ss@"))]);
+    assert_eq!(status(&with("HTTPS_PROXY"), &mirror.url), Ok(200));
+    assert!(status(&with("HTTPS_PROXY"), CLOSED).is_err());
     assert_eq!((mirror.heads().len(), proxy.heads().len()), (1, 0));
-    assert_eq!(status(&agent, CLOSED), Ok(200));
+    assert_eq!(status(&with("http_proxy"), CLOSED), Ok(200));
     assert!(proxy.heads()[0].contains("Basic bWU6cEBzcw=="), "{:?}", proxy.heads());
 }
 
@@ -121,10 +122,8 @@ fn an_unknown_issuer_names_the_variable_and_is_not_retried() {
 fn a_proxy_gets_a_wrong_password_once_and_is_asked_again_after_other_refusals() {
     let broken = StandIn::start("no status");
 
-    // Plain HTTP takes HTTPS_PROXY only as its second route, and its first may still recover.
     for (variable, answer, requests, kind) in [
         ("http_proxy", "407 Who", 1, FailureKind::Lasting),
-        ("HTTPS_PROXY", "407 Who", 1, FailureKind::Other),
         ("http_proxy", "503 Busy", 2, FailureKind::Other),
     ] {
         let proxy = StandIn::start(answer);
