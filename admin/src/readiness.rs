@@ -36,6 +36,7 @@ impl fmt::Display for UnavailableModel {
 pub fn unavailable_models(
     state: &ClusterState,
     connected: &[(NodeId, &NodeReport)],
+    refused: &[NodeId],
     now_s: u64,
     mut unplaced: impl FnMut(&ModelName) -> Option<String>,
 ) -> Vec<UnavailableModel> {
@@ -57,7 +58,11 @@ pub fn unavailable_models(
                 ("no node stores it".to_owned(), format!("`pomona model pull {model}`, or change the alias"))
             }
             None => match absent_holder(state, model).filter(|_| !is_stopped_in_reach) {
-                Some(node) => (
+                Some((id, node)) if refused.contains(&id) => (
+                    format!("{node} holds it and is refused"),
+                    format!("update {node}, or pull the model on another node"),
+                ),
+                Some((_, node)) => (
                     format!("{node} holds it and is not connected"),
                     format!("start {node}, or pull the model on another node"),
                 ),
@@ -136,9 +141,9 @@ pub(crate) fn has_failed(report: &NodeReport, model: &ModelName) -> bool {
 }
 
 /// Name of a planned holder, for a model that has no connected one.
-fn absent_holder<'a>(state: &'a ClusterState, model: &ModelName) -> Option<&'a str> {
-    let (_, node) = state.nodes.iter().find(|(id, _)| is_planned(state, **id, model))?;
-    Some(&node.name)
+fn absent_holder<'a>(state: &'a ClusterState, model: &ModelName) -> Option<(NodeId, &'a str)> {
+    let (id, node) = state.nodes.iter().find(|(id, _)| is_planned(state, **id, model))?;
+    Some((*id, &node.name))
 }
 
 fn is_planned(state: &ClusterState, node: NodeId, model: &ModelName) -> bool {
@@ -187,7 +192,7 @@ mod tests {
     }
 
     fn lines(state: &ClusterState, connected: &[(NodeId, &NodeReport)]) -> Vec<String> {
-        let found = unavailable_models(state, connected, NOW_S, |_| Some("no room".into()));
+        let found = unavailable_models(state, connected, &[], NOW_S, |_| Some("no room".into()));
         found.iter().map(ToString::to_string).collect()
     }
 
@@ -221,7 +226,7 @@ mod tests {
     #[test]
     fn model_that_loads_on_demand_is_available() {
         let state = with_policy(Replicas::Count(1), &[], 0);
-        assert_eq!(unavailable_models(&state, &[], NOW_S, |_| None), []);
+        assert_eq!(unavailable_models(&state, &[], &[], NOW_S, |_| None), []);
     }
 
     #[test]
@@ -234,7 +239,7 @@ mod tests {
         target.models.insert(coder(), String::new());
         assert!(lines(&state, &[])[0].contains("start mini-9"));
         let report = NodeReport::default();
-        assert_eq!(unavailable_models(&state, &[(laptop, &report)], NOW_S, |_| None), []);
+        assert_eq!(unavailable_models(&state, &[(laptop, &report)], &[], NOW_S, |_| None), []);
     }
 
     #[test]
@@ -243,7 +248,7 @@ mod tests {
         let target = state.plan.nodes.entry(MINI).or_default();
         target.models.insert(coder(), String::new());
         // The planner counts an absent holder as a place.
-        let found = unavailable_models(&state, &[], NOW_S, |_| None);
+        let found = unavailable_models(&state, &[], &[], NOW_S, |_| None);
         assert!(found[0].advice.contains("start mini-9"), "{found:?}");
         let mut report = NodeReport::default();
         assert!(lines(&state, &[(MINI, &report)])[0].contains("mini-9 has not loaded it yet"));

@@ -21,6 +21,24 @@ pub struct VersionSettings {
     pub vision: Option<VisionSpec>,
 }
 
+/// A version's settings as a coordinator passes them on.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ToldSettings {
+    pub settings: VersionSettings,
+    pub rank: SettingsRank,
+}
+
+/// Decides between two holders' settings for the same digests, by the order of its fields. The higher one wins.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SettingsRank {
+    /// No digest covers the settings, so the team's word outranks a rented Mac's.
+    pub is_of_team: bool,
+    /// Whether the holder has the files of the latest update, which may have changed only the settings.
+    pub is_latest: bool,
+    /// The position in the log since which a coordinator has known this, so that one that lags changes nothing.
+    pub position: u64,
+}
+
 /// A value for each of the [`KEPT_VERSIONS`] latest versions of each model.
 #[derive(Debug)]
 pub struct ByVersion<T>(BTreeMap<ModelName, VecDeque<(ModelDigests, T)>>);
@@ -50,5 +68,41 @@ impl<T> ByVersion<T> {
 
     pub fn retain_models(&mut self, is_kept: impl Fn(&ModelName) -> bool) {
         self.0.retain(|model, _| is_kept(model));
+    }
+}
+
+impl ByVersion<ToldSettings> {
+    /// Takes settings unless the known ones of that version outrank them.
+    pub fn take(&mut self, model: ModelName, digests: ModelDigests, told: ToldSettings) {
+        let mut versions = self.0.get(&model).into_iter().flatten();
+        if !versions.any(|(known, best)| *known == digests && best.rank > told.rank) {
+            self.insert(model, digests, told);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_settings_to_arrive_do_not_replace_better_ones() {
+        let (mut known, model) = (ByVersion::default(), "m".parse::<ModelName>().unwrap());
+        for (case, (is_of_team, is_latest, position), expected) in [
+            ("a rented holder", (false, true, 9), 9),
+            ("the team's holder", (true, true, 5), 5),
+            ("a coordinator that lags", (true, true, 4), 5),
+            ("an outdated holder", (true, false, 8), 5),
+            ("a rented holder again", (false, true, 9), 5),
+            ("an update", (true, true, 6), 6),
+        ] {
+            let rank = SettingsRank { is_of_team, is_latest, position };
+            known.take(
+                model.clone(),
+                ModelDigests::default(),
+                ToldSettings { settings: VersionSettings::default(), rank },
+            );
+            assert_eq!(known.0[&model][0].1.rank.position, expected, "{case}");
+        }
     }
 }

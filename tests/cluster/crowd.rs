@@ -53,9 +53,7 @@ pub(crate) fn run(scale: Scale) -> Value {
     coordinator.json(&["slo", "set", "batch.wait_s=1", "batch.queue=8"]);
     coordinator.json(&["fallback", "set", "batch=rack,rented,laptop,local"]);
     eventually("the nodes have both settings", SOON, || {
-        let has_both = |log: String| {
-            log.contains("slo of the cluster version=1") && log.contains("fallback of the cluster version=1")
-        };
+        let has_both = |log: String| log.contains("fallbacks=1 slos=1");
         nodes.iter().map(Machine::log).all(has_both)
     });
     // On a slow machine a status takes long; what counts is that each client gets one while the others stay.

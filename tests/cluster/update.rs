@@ -221,7 +221,11 @@ impl Team {
             self.named_as("refused") == ["laptop", "rack", "rented"]
         });
         let (_, shown, _) = self.coordinators[0].pomona(&["status"]);
-        assert!(shown.contains("too old") && shown.contains("pomona node add"), "{shown}");
+        let shown = Vec::from_iter(shown.split_whitespace()).join(" ");
+        assert!(
+            shown.contains("pomona node add") && shown.contains("rack holds it and is refused"),
+            "{shown}"
+        );
     }
 
     fn update_rented(&self, packages: &Packages) {

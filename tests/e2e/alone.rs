@@ -24,12 +24,7 @@ fn isolated_node_serves_its_last_models() {
     assert!(ok, "{errors}");
     assert!(coordinator.pomona(&["fallback", "set", "batch=rack,pause:1"]).0);
     assert!(coordinator.pomona(&["slo", "set", "batch.queue=9"]).0);
-    eventually("knobs and lists are there", SOON, || {
-        let log = laptop.log();
-        ["knobs", "fallback", "slo"]
-            .iter()
-            .all(|what| log.contains(&format!("{what} of the cluster version=1")))
-    });
+    eventually("knobs and lists are there", SOON, || laptop.log().contains("knobs=1 fallbacks=1 slos=1"));
 
     laptop.stop();
     coordinator.stop();

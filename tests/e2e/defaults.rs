@@ -65,7 +65,7 @@ fn the_printed_url_keeps_an_editors_requests_on_the_first_machine() {
     eventually("the URLs are printed", SOON, || first.log().contains("The team: "));
     // Late requests may leave, and a slow test machine would make them late.
     first.json(&["slo", "set", "interactive.ttft_ms=60000"]);
-    eventually("the node knows", SOON, || first.log().contains("slo of the cluster version=1"));
+    eventually("the node knows", SOON, || first.log().contains("slos=1"));
 
     let (log, status) = (first.log(), first.pomona(&["status"]).1);
     for beginning in ["This Mac: ", "The team: "] {

@@ -141,7 +141,7 @@ fn full_or_drained_laptop_forwards_to_the_cluster() {
         holders.len() == 2 && holders.iter().all(|(_, loaded)| *loaded)
     });
     eventually("the laptop knows", SOON, || {
-        of_interactive("knobs")["max_slots"] == 1 && laptop.log().contains("slo of the cluster version=1")
+        of_interactive("knobs")["max_slots"] == 1 && laptop.log().contains("slos=1")
     });
     let answered_by = || {
         let (status, node, _, answer) = ask(laptop.node, "interactive");

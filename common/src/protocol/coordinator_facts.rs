@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::catalogue::ModelDigests;
 use crate::id::ModelName;
 use crate::policy::truncation::LengthRefusals;
-use crate::version_settings::VersionSettings;
+use crate::version_settings::ToldSettings;
 
 /// Never rename a field or a variant in it: the names are on the wire.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CoordinatorFacts {
     /// The settings of the catalogue's versions, as far as their holders have told them.
-    pub settings: BTreeMap<ModelName, (ModelDigests, VersionSettings)>,
+    pub settings: BTreeMap<ModelName, (ModelDigests, ToldSettings)>,
     /// Largest usable context of each model on any node that serves the team, in tokens.
     pub contexts: BTreeMap<ModelName, u32>,
     /// For the team's nodes: refusals of long inputs. Coordinators learn each other's through their nodes.

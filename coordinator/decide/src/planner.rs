@@ -161,7 +161,7 @@ impl<'a> Planning<'a> {
             return "its policy asks for no replica".into();
         }
         if let Some(node) = self.offline_holder(&model.name) {
-            return format!("it is on {}, which is offline", node.name);
+            return format!("it is on {}, which is not connected", node.name);
         }
 
         // Report the node that came closest to taking the model, since its reason is the most useful.

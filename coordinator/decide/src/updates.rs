@@ -189,8 +189,7 @@ impl<'a> Updates<'a> {
     ) -> Option<(&'a ModelRecord, &'a str)> {
         let history = self.state.versions.get(&listed.name)?;
         let versions = node.versions.get(&listed.name)?;
-        let current = &versions.current.as_ref()?.record.digests;
-        let is_earlier = *current == listed.digests || history.replaced.contains(current);
+        let is_earlier = history.has_replaced(versions.current.as_ref()?, listed);
         let has_it = versions.iter().any(|version| version.files == history.files);
         (is_earlier && !has_it).then_some((listed, &history.files))
     }

@@ -58,7 +58,7 @@ async fn copy(
         let nodes = inventory(&admin.backend.sessions);
         admit_own_copy(&state, &nodes, (id, record), reserved, wall_s()).map_err(refused)?;
     }
-    let stage = if snapshot.stores(record) {
+    let stage = if snapshot.stores_latest(&state, record) {
         stored_stage(&admin, &state, id, &model).await
     } else if request.dry_run {
         let total = record.disk_bytes();

@@ -255,7 +255,7 @@ impl Backend for CoordinatorBackend {
     }
 
     fn settings(&self, model: &ModelRecord) -> Option<VersionSettings> {
-        self.sessions.settings_of(&self.replica.known(), model)
+        self.sessions.settings_of(&self.replica.known(), model).map(|told| told.settings)
     }
 
     async fn generate(

@@ -52,7 +52,7 @@ fn forget_ended_requests(state: &ClusterState, node: NodeId, connected: &Connect
                 }
                 Requester::Operator => may_wait(state, node, name, std::slice::from_ref(name)),
             };
-            let is_missing = snapshot.stored_as(name).is_none_or(|own| state.is_replaced(name, &own.digests));
+            let is_missing = snapshot.stored_as(name).is_none() || snapshot.has_old_version(state, name);
             is_allowed && is_missing && since.elapsed() < limits::COPY_TIMEOUT
         });
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::join::duplicate_message;
-use pomona_common::version_settings::VersionSettings;
+use pomona_common::version_settings::ToldSettings;
 use pomona_common::{KeyPrint, ModelName, ModelRecord, NodeId, limits};
 use pomona_decide::copy_sources::CopyWait;
 use pomona_decide::{ClusterState, TeamOffer};
@@ -140,7 +140,7 @@ impl Sessions {
     }
 
     /// The settings of a listed version of a model; `None` until a holder has told them.
-    pub(crate) fn settings_of(&self, state: &ClusterState, model: &ModelRecord) -> Option<VersionSettings> {
+    pub(crate) fn settings_of(&self, state: &ClusterState, model: &ModelRecord) -> Option<ToldSettings> {
         let mut known = self.settings.lock();
         if known.reviewed_at < Some(state.recent.index()) {
             let snapshots = Vec::from_iter(self.all().into_iter().map(|(id, node)| (id, node.snapshot())));

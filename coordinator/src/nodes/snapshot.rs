@@ -149,13 +149,22 @@ impl Snapshot {
         self.report.as_ref().is_some_and(|report| report.failed.contains(model))
     }
 
+    /// Whether the node's current version of a model is one that an update has replaced, perhaps under the same digests.
+    pub(crate) fn has_old_version(&self, state: &ClusterState, model: &ModelName) -> bool {
+        let current = self.store.versions.get(model).and_then(|versions| versions.current.as_ref());
+        let listed = state.catalogue.get(model).zip(state.versions.get(model));
+        current.zip(listed).is_some_and(|(own, (listed, history))| history.has_replaced(own, listed))
+    }
+
+    /// Whether the node stores the catalogue's version of a model, with the files of its latest update.
+    pub(crate) fn stores_latest(&self, state: &ClusterState, listed: &ModelRecord) -> bool {
+        self.stores(listed) && !self.has_old_version(state, &listed.name)
+    }
+
     /// The loaded models whose version an update has replaced.
     pub(crate) fn old_versions(&self, state: &ClusterState) -> Vec<ModelName> {
-        let is_old = |model: &&ModelName| {
-            self.stored_as(model).is_some_and(|own| state.is_replaced(model, &own.digests))
-                && state.catalogue.get(model).is_some_and(|listed| self.lacks_version(model, &listed.digests))
-        };
-        self.report.iter().flat_map(|report| loaded(report)).filter(is_old).cloned().collect()
+        let loaded = self.report.iter().flat_map(|report| loaded(report));
+        loaded.filter(|model| self.has_old_version(state, model)).cloned().collect()
     }
 
     pub(crate) fn set_store(&mut self, mut store: StoreListing) {

@@ -126,9 +126,10 @@ pub(crate) fn unavailable(
 ) -> Vec<UnavailableModel> {
     let connected: Vec<_> =
         nodes.iter().filter_map(|node| Some((node.id, node.report.as_deref()?))).collect();
+    let refused = Vec::from_iter(nodes.iter().filter(|node| node.refused).map(|node| node.id));
     // Made at the first use: usually every expected model is loaded.
     let mut trial = None;
-    let mut unavailable = unavailable_models(state, &connected, now_s, |model| {
+    let mut unavailable = unavailable_models(state, &connected, &refused, now_s, |model| {
         let (requested, inventory) = trial.get_or_insert_with(|| (state.clone(), inventory(sessions)));
         requested.placement.used_s.clone_from(&state.placement.used_s);
         requested.placement.used_s.insert(model.clone(), now_s);

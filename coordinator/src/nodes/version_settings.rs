@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pomona_common::protocol::store_listing::StoreListing;
-use pomona_common::version_settings::{ByVersion, VersionSettings};
+use pomona_common::version_settings::{ByVersion, SettingsRank, ToldSettings, VersionSettings};
 use pomona_common::{ModelName, ModelRecord, NodeId};
 use pomona_decide::{ClusterState, is_of_team};
 
@@ -12,11 +12,11 @@ use pomona_decide::{ClusterState, is_of_team};
 pub(super) struct KnownSettings {
     /// The log index at the last review; `None` after a store has changed.
     pub(super) reviewed_at: Option<u64>,
-    claims: ByVersion<Claim>,
+    claims: ByVersion<(Claim, SettingsRank)>,
 }
 
 /// The settings that one holder has reported.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Claim {
     settings: VersionSettings,
     is_of_team: bool,
@@ -26,16 +26,16 @@ struct Claim {
 }
 
 impl Claim {
-    /// No digest covers the settings, so the team's word outranks a rented Mac's. An update may change only the settings.
-    fn rank(&self, state: &ClusterState, model: &ModelName) -> impl Ord + use<> {
-        let is_latest = state.versions.get(model).is_some_and(|history| history.files == self.files);
-        (self.is_of_team, is_latest, self.is_current)
+    fn rank(&self, state: &ClusterState, model: &ModelName, position: u64) -> SettingsRank {
+        let is_latest = state.versions.get(model).is_none_or(|history| history.files == self.files);
+        SettingsRank { is_of_team: self.is_of_team, is_latest, position }
     }
 }
 
 impl KnownSettings {
-    pub(super) fn get(&self, model: &ModelRecord) -> Option<VersionSettings> {
-        Some(self.claims.get(model)?.settings.clone())
+    pub(super) fn get(&self, model: &ModelRecord) -> Option<ToldSettings> {
+        let (claim, rank) = self.claims.get(model)?;
+        Some(ToldSettings { settings: claim.settings.clone(), rank: *rank })
     }
 
     /// Takes the best word of the connected nodes on each listed model, unless a better one is remembered.
@@ -44,18 +44,30 @@ impl KnownSettings {
         state: &ClusterState,
         stores: impl Iterator<Item = (NodeId, &'a StoreListing)>,
     ) {
+        let told = stores.flat_map(|(node, store)| claims(state, node, store));
+        let remembered =
+            state.catalogue.values().filter_map(|listed| Some((listed, self.claims.get(listed)?.0.clone())));
         let mut best = BTreeMap::<&ModelName, (&ModelRecord, Claim)>::new();
-        for (listed, claim) in stores.flat_map(|(node, store)| claims(state, node, store)) {
-            let rank = |claim: &Claim| claim.rank(state, &listed.name);
-            let is_outranked = self.claims.get(listed).is_some_and(|known| rank(known) > rank(&claim));
-            if !is_outranked && best.get(&listed.name).is_none_or(|(_, other)| rank(&claim) > rank(other)) {
+        for (listed, claim) in told.chain(remembered) {
+            let order = |claim: &Claim| (claim.rank(state, &listed.name, 0), claim.is_current);
+            if best.get(&listed.name).is_none_or(|(_, other)| order(&claim) > order(other)) {
                 best.insert(&listed.name, (listed, claim));
             }
         }
 
         self.claims.retain_models(|model| state.catalogue.contains_key(model));
         for (listed, claim) in best.into_values() {
-            self.claims.insert(listed.name.clone(), listed.digests.clone(), claim);
+            let rank_at = |position| claim.rank(state, &listed.name, position);
+            // An unchanged claim keeps its position, or every commit would have the facts sent again.
+            let rank = match self.claims.get(listed) {
+                Some((known, rank))
+                    if known.settings == claim.settings && *rank == rank_at(rank.position) =>
+                {
+                    *rank
+                }
+                _ => rank_at(state.position(state.recent.index())),
+            };
+            self.claims.insert(listed.name.clone(), listed.digests.clone(), (claim, rank));
         }
         self.reviewed_at = Some(state.recent.index());
     }
@@ -127,7 +139,7 @@ mod tests {
     }
 
     fn top_k(known: &KnownSettings, weights: &str) -> Option<f64> {
-        known.get(&record(weights))?.sampling.get("top_k")
+        known.get(&record(weights))?.settings.sampling.get("top_k")
     }
 
     #[test]
@@ -148,6 +160,36 @@ mod tests {
 
         known.review(&ClusterState::default(), [].into_iter());
         assert_eq!(top_k(&known, "a"), None, "the model was removed");
+    }
+
+    #[test]
+    fn settings_after_an_update_outrank_those_of_a_coordinator_that_lags_or_knows_an_outdated_holder() {
+        let with_files = |top_k, files: &str| {
+            let mut store = store(&[("a", top_k)]);
+            store
+                .versions
+                .values_mut()
+                .flat_map(|of| &mut of.current)
+                .for_each(|own| own.files = files.into());
+            store
+        };
+        let (old, new) = (with_files(1.0, "old"), with_files(2.0, "new"));
+        let (before, mut after) = (state("a"), state("a"));
+        after.versions.entry(record("a").name).or_default().files = "new".into();
+        after.epoch = 1;
+        let rank = |reviews: &[(&ClusterState, &StoreListing)]| {
+            let mut known = KnownSettings::default();
+            for (state, store) in reviews {
+                known.review(state, [(RACK, *store)].into_iter());
+            }
+            known.get(&record("a")).unwrap().rank
+        };
+
+        let updated = rank(&[(&before, &old), (&after, &new)]);
+        assert!(updated > rank(&[(&before, &old)]) && updated > rank(&[(&after, &old)]));
+        let mut later = after.clone();
+        later.epoch = 2;
+        assert_eq!(rank(&[(&after, &new), (&later, &new), (&later, &old)]), updated);
     }
 
     #[test]

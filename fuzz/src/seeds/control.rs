@@ -13,7 +13,7 @@ use pomona_common::protocol::model_use::ModelUse;
 use pomona_common::protocol::node_facts::NodeFacts;
 use pomona_common::protocol::stall_cause::StallCause;
 use pomona_common::protocol::store_listing::StoreListing;
-use pomona_common::version_settings::VersionSettings;
+use pomona_common::version_settings::{SettingsRank, ToldSettings, VersionSettings};
 use pomona_common::vision::{VisionFamily, VisionSpec};
 use pomona_common::{
     Class, KeyId, MachineRole, NodeId, SamplingDefaults, SamplingOverrides, StoreKey, Watts,
@@ -113,7 +113,11 @@ fn report() -> Report {
 
 fn coordinator_facts() -> CoordinatorFacts {
     CoordinatorFacts {
-        settings: [(model().name, (model().digests, settings()))].into(),
+        settings: [(
+            model().name,
+            (model().digests, ToldSettings { settings: settings(), rank: SettingsRank::default() }),
+        )]
+        .into(),
         contexts: [(model().name, 8)].into(),
         removed: RemovedCoordinators { epoch: 1, numbers: [2].into(), ranges: [(4, 1000)].into() },
         quorum: [1, 3].into(),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use pomona_common::protocol::coordinator_facts::{CoordinatorFacts, RemovedCoordinators};
 use pomona_common::protocol::join::duplicate_message;
-use pomona_common::version_settings::{ByVersion, VersionSettings};
+use pomona_common::version_settings::{ByVersion, ToldSettings, VersionSettings};
 use pomona_common::{HostPort, ModelName, ModelRecord, NodeRefusal, limits};
 use pomona_link::dial_back::Caller;
 use pomona_link::{Contacts, FasterPath, GivenAddresses, LinkError, Paths, Role, Session, Source, referral};
@@ -41,8 +41,8 @@ struct Inner {
     /// Sessions that coordinators have accepted, by number.
     sessions: Mutex<BTreeMap<u64, Session>>,
     catalogue: Mutex<Catalogue>,
-    /// The settings from all facts so far. They outlast a coordinator that has restarted without their holder.
-    settings: watch::Sender<ByVersion<VersionSettings>>,
+    /// The best settings of all facts so far. They outlast a coordinator that has restarted without their holder.
+    settings: watch::Sender<ByVersion<ToldSettings>>,
     facts: Mutex<BTreeMap<u64, CoordinatorFacts>>,
     contacts_changed: Notify,
     /// When the machine woke last, and after how long, in milliseconds.
@@ -300,6 +300,12 @@ impl Coordinators {
     pub(crate) fn learn_catalogue(&self, peer: Role, models: Arc<Vec<ModelRecord>>) {
         let mut catalogue = self.0.catalogue.lock();
         catalogue.offered_by.extend(peer.coordinator());
+        // A model that returns under a removed one's name may have settings of any rank.
+        let mut removed = BTreeSet::from_iter(catalogue.models.iter().map(|model| &model.name));
+        for model in models.iter() {
+            removed.remove(&model.name);
+        }
+        self.0.settings.send_modify(|known| known.retain_models(|model| !removed.contains(model)));
         (catalogue.models, catalogue.fell_silent) = (models, None);
     }
 
@@ -317,7 +323,7 @@ impl Coordinators {
 
     /// The settings of a version that other machines store, if a coordinator has told them.
     pub(crate) fn settings(&self, model: &ModelRecord) -> Option<VersionSettings> {
-        self.0.settings.borrow().get(model).cloned()
+        self.0.settings.borrow().get(model).map(|told| told.settings.clone())
     }
 
     /// Waits for the settings of a model whose holder may just have connected.
@@ -334,7 +340,7 @@ impl Coordinators {
                 known.retain_models(|model| told.contains_key(model));
             }
             for (model, (digests, settings)) in told {
-                known.insert(model, digests, settings);
+                known.take(model, digests, settings);
             }
         });
 

@@ -90,8 +90,12 @@ impl SessionContext {
             tracing::info!(shed_level = %now.shedding.shed_level, "shed level changed");
         }
         if now.agreed != former.agreed {
-            let knobs = now.agreed.knobs.as_ref().map(|set| set.version);
-            tracing::info!(knobs, "the cluster's settings have changed");
+            tracing::info!(
+                knobs = now.agreed.knobs.as_ref().map(|set| set.version),
+                fallbacks = now.agreed.fallbacks.as_ref().map(|set| set.version),
+                slos = now.agreed.slos.as_ref().map(|set| set.version),
+                "the cluster's settings have changed"
+            );
         }
         if now.target != former.target
             && let Some(target) = now.target

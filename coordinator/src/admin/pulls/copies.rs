@@ -53,7 +53,8 @@ impl Pending {
         };
 
         for (id, verdict) in verdicts(admin, &state, pull) {
-            let is_stored = sessions.get(id).is_some_and(|node| node.snapshot().stores(record));
+            let is_stored =
+                sessions.get(id).is_some_and(|node| node.snapshot().stores_latest(&state, record));
             if matches!(verdict, Verdict::Cannot(_)) {
                 continue;
             }
