@@ -62,8 +62,8 @@ fn copies_wait_on_battery_and_follow_on_mains() {
 #[test]
 fn an_update_of_only_the_sampling_defaults_is_named_and_pulled_like_any_other() {
     let (mut mini, mut laptop) = (Machine::empty(), Machine::empty());
-    pull(&mini, "m", 0);
     pull(&laptop, "m", 0);
+    pull(&mini, "m", 0);
     mini.start_up("echo");
     laptop.script_sensors(&json!({ "has_battery": true, "on_battery": true }));
     laptop.join(&mini, &["token", "create", "--role", "laptop", "--name", "laptop"]);
@@ -75,6 +75,8 @@ fn an_update_of_only_the_sampling_defaults_is_named_and_pulled_like_any_other() 
     std::fs::write(mini.path("source/generation_config.json"), r#"{"temperature": 0.9}"#).unwrap();
     pull(&mini, "m", 0);
     eventually("it is named", SOON, || seen(&mini, "laptop")["old_versions"] == json!(["m"]));
+    let (_, out, errors) = mini.pomona(&["pull", "m", "--node", "laptop"]);
+    assert!(format!("{out}{errors}").contains("still has an old version"), "{out}{errors}");
 
     laptop.json(&["pull", "m"]);
     eventually("it has the update", SOON, || seen(&mini, "laptop")["old_versions"].is_null());

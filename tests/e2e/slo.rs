@@ -36,7 +36,7 @@ fn queues_keep_their_bounds(home: &Cluster) {
     let held = hold_request(home.coordinator, long);
     let set_wait = |wait: &str, version: u32| {
         assert!(home.pomona(&["slo", "set", "batch.queue=1", wait]).0);
-        let line = format!("slo of the cluster version={version}");
+        let line = format!("slos={version}");
         eventually("the node knows", SOON, || home.log().contains(&line));
     };
     let ask = || post_to(home.coordinator, "/v1/chat/completions", &batch);

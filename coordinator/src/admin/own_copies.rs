@@ -89,7 +89,11 @@ fn copy_stage(admin: &Admin, (id, node): (NodeId, &Connected), record: &ModelRec
     }
 
     let mut holders = admin.backend.sessions.all();
-    holders.retain(|_, other| other.snapshot().keeps(record));
+    let state = admin.backend.replica.known();
+    holders.retain(|_, other| {
+        let other = other.snapshot();
+        other.keeps(record) && !other.has_old_version(&state, &record.name)
+    });
     let awaits_holder = holders.is_empty() && snapshot.facts.interrupted_copies.contains(&record.name);
     if !awaits_holder && !holders.values().any(|other| other.gives_through()) {
         return blocked("no connected machine supplies it");

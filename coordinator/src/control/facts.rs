@@ -23,6 +23,8 @@ pub(super) fn for_node(
     let is_listed = |model: &ModelName| state.catalogue.contains_key(model) && may_know(state, node, model);
     let has_left = |number: &u64| sent.has_named_removal(*number) || is_removed(replica, *number);
 
+    // Also with an empty catalogue, for which no settings are asked.
+    sessions.review_settings(state);
     let not_public = not_public_on(state, sessions, node);
     let offered =
         state.catalogue.values().filter(|model| is_listed(&model.name) && !not_public.contains(&model.name));

@@ -141,12 +141,17 @@ impl Sessions {
 
     /// The settings of a listed version of a model; `None` until a holder has told them.
     pub(crate) fn settings_of(&self, state: &ClusterState, model: &ModelRecord) -> Option<ToldSettings> {
+        self.review_settings(state);
+        self.settings.lock().get(model)
+    }
+
+    /// Follows the stores and the catalogue, which forgets the settings of removed models.
+    pub(crate) fn review_settings(&self, state: &ClusterState) {
         let mut known = self.settings.lock();
         if known.reviewed_at < Some(state.recent.index()) {
             let snapshots = Vec::from_iter(self.all().into_iter().map(|(id, node)| (id, node.snapshot())));
             known.review(state, snapshots.iter().map(|(id, node)| (*id, &*node.store)));
         }
-        known.get(model)
     }
 
     /// Follows a new listing of a node's store.

@@ -153,7 +153,11 @@ impl Snapshot {
     pub(crate) fn has_old_version(&self, state: &ClusterState, model: &ModelName) -> bool {
         let current = self.store.versions.get(model).and_then(|versions| versions.current.as_ref());
         let listed = state.catalogue.get(model).zip(state.versions.get(model));
-        current.zip(listed).is_some_and(|(own, (listed, history))| history.has_replaced(own, listed))
+        current.zip(listed).is_some_and(|(own, (listed, history))| {
+            // After a restore, a node may have later files under the listed digests.
+            let is_ahead = own.record.digests == listed.digests && own.record.created_s > listed.created_s;
+            !is_ahead && history.has_replaced(own, listed)
+        })
     }
 
     /// Whether the node stores the catalogue's version of a model, with the files of its latest update.

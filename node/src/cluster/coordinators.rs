@@ -41,7 +41,7 @@ struct Inner {
     /// Sessions that coordinators have accepted, by number.
     sessions: Mutex<BTreeMap<u64, Session>>,
     catalogue: Mutex<Catalogue>,
-    /// The best settings of all facts so far. They outlast a coordinator that has restarted without their holder.
+    /// The settings from the facts. They outlast a coordinator that has restarted without their holder.
     settings: watch::Sender<ByVersion<ToldSettings>>,
     facts: Mutex<BTreeMap<u64, CoordinatorFacts>>,
     contacts_changed: Notify,
@@ -333,19 +333,35 @@ impl Coordinators {
             .await;
     }
 
-    pub(crate) fn learn_facts(&self, peer: Role, mut facts: CoordinatorFacts) {
-        let told = std::mem::take(&mut facts.settings);
+    /// Takes the best settings that the coordinators in reach tell. A remembered rank yields to a later position, since
+    /// this node may have missed an update.
+    fn learn_settings(&self) {
+        let listed = self.0.catalogue.lock().models.clone();
+        let listed = BTreeMap::from_iter(listed.iter().map(|record| (&record.name, record)));
+        let facts = self.0.facts.lock();
+        let all_told = || facts.values().flat_map(|facts| &facts.settings);
+
         self.0.settings.send_modify(|known| {
             if known.model_count() > 2 * limits::MODELS {
-                known.retain_models(|model| told.contains_key(model));
+                known.retain_models(|model| facts.values().any(|facts| facts.settings.contains_key(model)));
             }
-            for (model, (digests, settings)) in told {
-                known.take(model, digests, settings);
+            for (model, (digests, told)) in all_told() {
+                let record = listed.get(model).filter(|record| record.digests == *digests);
+                let remembered = record.and_then(|record| known.get(record));
+                if remembered.is_none_or(|remembered| remembered.rank.position <= told.rank.position) {
+                    known.insert(model.clone(), digests.clone(), told.clone());
+                }
+            }
+            for (model, (digests, told)) in all_told() {
+                known.take(model.clone(), digests.clone(), told.clone());
             }
         });
+    }
 
+    pub(crate) fn learn_facts(&self, peer: Role, facts: CoordinatorFacts) {
         if let Some(number) = peer.coordinator() {
             self.0.facts.lock().insert(number, facts);
+            self.learn_settings();
             self.review_removals();
         }
     }

@@ -49,7 +49,7 @@ pub(in crate::admin) async fn progress(admin: &Admin, pull: &Pull) -> Vec<NodePr
         let is_ordered =
             admin.backend.sessions.requested_copies(id, Requester::Operator).contains(&pull.model);
         match (state.catalogue.get(&pull.model), admin.backend.sessions.get(id).zip(verdicts.get(&id))) {
-            (Some(record), Some((node, verdict))) => copy_stage(&node, record, verdict, is_ordered),
+            (Some(record), Some((node, verdict))) => copy_stage(&state, &node, record, verdict, is_ordered),
             (Some(_), None) => blocked(Rejected::Away),
             (None, _) => blocked("the model is not in the catalogue"),
         }
@@ -128,7 +128,13 @@ async fn download_stage(node: &Connected, model: &ModelName, listed: Option<&Mod
     Stage::Failed { reason }
 }
 
-fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict, is_ordered: bool) -> Stage {
+fn copy_stage(
+    state: &ClusterState,
+    node: &Connected,
+    record: &ModelRecord,
+    verdict: &Verdict,
+    is_ordered: bool,
+) -> Stage {
     let (snapshot, name) = (node.snapshot(), &record.name);
     let is_stored = snapshot.stores(record);
     let running = snapshot.progress_of(name);
@@ -138,6 +144,14 @@ fn copy_stage(node: &Connected, record: &ModelRecord, verdict: &Verdict, is_orde
     let is_coming = is_ordered || has_begun || matches!(verdict, Verdict::Holds { .. });
 
     let reason = match verdict {
+        Verdict::Holds { .. } if snapshot.has_old_version(state, name) => {
+            return match running {
+                Some(_) => copying_stage(&snapshot, name),
+                None => blocked(format!(
+                    "it still has an old version: `pomona pull {name}` there copies the new one"
+                )),
+            };
+        }
         Verdict::Holds { loaded: Some(true), .. } => return Stage::Ready,
         Verdict::Cannot(rejected @ Rejected::OtherContents) => rejected.to_string(),
         _ if !is_stored && has_failed => "the copy failed: see `pomona logs` there".to_owned(),
