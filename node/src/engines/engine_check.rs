@@ -7,7 +7,7 @@
 //! | such a check misses narrowly, or throws | the engine starts |
 //! | no result in time, or another crash | the engine starts, and the next start of the node tests again |
 //! | the program has no `selftest` | the engine starts |
-//! | its libraries do not load, its first product is wrong, or it names another build | no engine starts |
+//! | libraries do not load, the first product is wrong, or `pomona-engine` names another build | no engine starts |
 
 mod command;
 mod record;
